@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use crate::{
-    aside::{self, ArchiveReason},
+    archive::{self, ArchiveReason},
     conf_guard::{self, COROSYNC_CONF},
     convert,
     error::Error,
@@ -36,7 +36,7 @@ use crate::{
     local_override,
     metrics::StoreMetrics,
     opening::{self, Place},
-    refusal,
+    rejection,
     replication::{Fetch, Fetched, Fetcher},
     rocks::StoreError,
     status::{LogEvent, Status},
@@ -326,7 +326,7 @@ impl Driver {
             }
             GroupInput::Batch(events) => {
                 for event in events {
-                    let Some(input) = group_events::happened(event).map(Input::from) else { continue };
+                    let Some(input) = group_events::decode(event).map(Input::from) else { continue };
                     if let Input::Members { ring, .. } = &input {
                         self.ring = *ring;
                     }
@@ -517,7 +517,7 @@ impl Driver {
 
     fn reopen(&mut self, discard_tree: bool, identity: Identity) -> Result<PathBuf, Error> {
         let backup = match discard_tree {
-            true => aside::set_aside(&self.parts.store_path, ArchiveReason::BeforeJoin)?,
+            true => archive::archive_store(&self.parts.store_path, ArchiveReason::BeforeJoin)?,
             false => PathBuf::new(),
         };
         self.install(identity, false)?;
@@ -530,7 +530,7 @@ impl Driver {
             match output {
                 Output::Multicast(message) => self.multicasts.push(message),
                 Output::Hint(payload) => self.send(Outgoing::Hint(payload)),
-                Output::Confirm { question } => self.send(Outgoing::Confirm(question)),
+                Output::Confirm { request } => self.send(Outgoing::Confirm(request)),
                 Output::Fetch { peer, address, transfer, request } => {
                     self.fetcher.fetch(Fetch { peer, address, transfer, request });
                 }
@@ -569,7 +569,7 @@ impl Driver {
                 Output::StateChanged { to, .. } => {
                     let is_standalone = to == State::Local && !self.parts.identities.is_local_mode();
                     if is_standalone || to == State::Synced {
-                        aside::remembered(&self.parts.store_path);
+                        archive::clear_lost_marker(&self.parts.store_path);
                     }
                     self.parts.health.set(crate::SERVICE, matches!(to, State::Local | State::Synced)).await;
                     if to == State::Synced {
@@ -616,7 +616,7 @@ impl Driver {
     fn reply(&mut self, handle: Handle, reply: Reply) {
         let Some(pending) = self.pending.remove(&handle) else { return };
         let reply = reply
-            .map_err(|error| refusal::explain(error, self.votes.as_ref(), self.store_failure.as_deref()));
+            .map_err(|error| rejection::explain(error, self.votes.as_ref(), self.store_failure.as_deref()));
         match pending {
             PendingReply::Write(size, responder) => {
                 // Return the entry as this request wrote it. With the version of a later write, the caller's next
@@ -740,10 +740,10 @@ impl Driver {
             members: replica.members().iter().map(|node| node.get()).collect(),
             last_writers: replica.last_writers().iter().map(|node| node.get()).collect(),
             conflict_copies: self.conflict_entries,
-            reason: refusal::state_reason(replica, self.votes.as_ref(), self.store_failure.as_deref()),
+            reason: rejection::state_reason(replica, self.votes.as_ref(), self.store_failure.as_deref()),
             local_level: replica.local_level().get().into(),
             cluster_level: replica.cluster_level().get().into(),
-            level_note: refusal::level_note(replica, self.votes.as_ref()),
+            level_note: rejection::level_note(replica, self.votes.as_ref()),
             catch_up: replica.catch_up_progress().map(convert::catch_up),
             last_sync_time: self.parts.metrics.last_batch().try_into().ok(),
             // The gRPC handler fills in the remaining fields.

@@ -28,7 +28,7 @@ pub(crate) enum GeneratedFile {
     Vmlist,
     /// `.clusterlog`: the newest entries of the cluster's log.
     Clusterlog,
-    /// `.rrd`: the newest figures of nodes, guests and storages.
+    /// `.rrd`: the newest metrics of nodes, guests and storages.
     Rrd,
     /// `.debug`: whether debug messages are logged; the only one that can be written.
     Debug,

@@ -30,11 +30,11 @@
 //! | `generated.rs`, `generated/` | virtual files, generated on read |
 //! | `status/` | status that nodes exchange outside the tree, and `StatusService` |
 //! | `guests.rs`, `token_file.rs` | guest configuration queries and API token checks for local programs |
-//! | `refusal.rs`, `error.rs` | errors for rejected writes |
+//! | `rejection.rs`, `error.rs` | errors for rejected writes |
 //! | `metrics.rs` | Prometheus metrics |
 
 mod access;
-mod aside;
+mod archive;
 mod capacity;
 mod commit;
 mod conf_change;
@@ -64,7 +64,7 @@ mod opening;
 pub mod pmxcfs;
 mod quorum;
 mod read;
-mod refusal;
+mod rejection;
 mod replication;
 pub mod rocks;
 mod scrub;

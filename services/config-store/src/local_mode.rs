@@ -1,7 +1,7 @@
-//! Local mode: the tree alone, whatever corosync.conf says. It is writable without quorum and follows no ring, so that a
-//! node can be taken out of its cluster by hand (`pmxcfs -l`, then `rm /etc/pve/corosync.conf`).
+//! Local mode: the config store ignores corosync.conf, joins no ring and is writable without quorum, so that a
+//! node can be removed from its cluster manually (`pmxcfs -l`, then `rm /etc/pve/corosync.conf`).
 //!
-//! What is written here never wins over the cluster: should the node go back to it, that goes aside as a conflict copy.
+//! Local writes never override the cluster's: if the node rejoins, they are saved as a conflict copy.
 //! The exception is a corosync.conf with a higher version (`lost_conf.rs`).
 
 use std::{
@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{mount::Mounted, view::View};
 
-/// How long the tree may take to be writable: longer than that only on a disk that fails.
+/// Timeout for the store to become writable. Only a failing disk exceeds it.
 const READY: Duration = Duration::from_secs(20);
 
 /// The name of the process in local mode, by which `killall pmxcfs` finds it.
@@ -25,9 +25,9 @@ pub(crate) fn take_name() {
     }
 }
 
-/// Says on standard output, in one line, when and where the tree can be used; then waits for `shutdown`.
+/// Prints one line with the mount point to standard output once the store is ready, then waits for `shutdown`.
 ///
-/// `unused` are the ends of what only a ring would feed: whoever reads there takes their loss for the daemon's end.
+/// `unused` holds the channel ends that only a ring would feed; their receivers treat a closed channel as shutdown.
 pub(crate) async fn stay<T>(unused: T, mounted: Mounted, view: View, shutdown: CancellationToken) {
     let told = async {
         let place = mounted.decided().await;
@@ -48,7 +48,7 @@ pub(crate) async fn stay<T>(unused: T, mounted: Mounted, view: View, shutdown: C
 async fn writable(view: &View) {
     let mut notices = view.subscribe();
     while !view.writable() {
-        // One that was missed has changed the state as well.
+        // A missed event also implies a state change.
         let _ = notices.recv().await;
     }
 }

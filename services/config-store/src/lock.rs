@@ -1,5 +1,5 @@
-//! One process at a time has the tree open: configd, or pmxcfs in local mode. The kernel takes the lock back when its
-//! holder ends, however that ends.
+//! The process lock: only one of configd and pmxcfs (local mode) may open the config store. The kernel releases the
+//! lock when its holder exits or crashes.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},
@@ -20,37 +20,37 @@ use crate::mount::stuck;
 
 /// Timeout for a pmxcfs to exit after a stop request. It exceeds the timeout of its calls.
 const ENDING: Duration = Duration::from_secs(15);
-/// Between two looks: there is no event for the end of a lock.
+/// Polling interval: the release of a lock raises no event.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Mode of the sockets' directory, which also holds the lock.
 const DIR_MODE: u32 = 0o750;
 const FILE_MODE: u32 = 0o640;
 const FILE_NAME: &str = "configd.lock";
 
-/// The program that opens the tree.
+/// The program that opens the config store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Program {
     /// The daemon of a node.
     Configd,
-    /// The tree alone, in local mode.
+    /// The config store in local mode.
     Pmxcfs,
 }
 
-/// Why the tree cannot be opened.
+/// The reason the lock cannot be acquired.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LockError {
-    /// A configd runs.
+    /// A configd holds the lock.
     #[error(
         "configd is running ({0}) and has the config store open; stop it first with 'systemctl stop pve-cluster', \
          or stop the quorate-node that started it"
     )]
     Configd(String),
-    /// A pmxcfs runs.
+    /// A pmxcfs holds the lock.
     #[error(
         "pmxcfs is running ({0}) and has the config store open in local mode; stop it first with 'killall pmxcfs'"
     )]
     Pmxcfs(String),
-    /// The file cannot be used.
+    /// The lock file cannot be used.
     #[error("cannot lock {path}")]
     File {
         path: PathBuf,
@@ -59,7 +59,7 @@ pub(crate) enum LockError {
     },
 }
 
-/// Proof that no other process of this root has the tree open.
+/// A guard that excludes other processes of this root from the config store.
 #[derive(Debug)]
 pub(crate) struct Lock {
     _file: Flock<File>,
@@ -76,7 +76,7 @@ impl Program {
 }
 
 impl Lock {
-    /// Takes the lock. configd waits for a pmxcfs that ends: `killall pmxcfs` does not. Both wait for a holder that is exiting.
+    /// Acquires the lock. configd waits for a stopping pmxcfs, because `killall pmxcfs` does not. Both wait for an exiting holder.
     pub(crate) async fn take(root: &Root, program: Program) -> Result<Self, LockError> {
         let path = root.run_dir().join(FILE_NAME);
         let failed = |source| LockError::File { path: path.clone(), source };
@@ -113,14 +113,14 @@ impl Lock {
                 }
                 Some(("pmxcfs", process)) => return Err(LockError::Pmxcfs(process.to_owned())),
                 Some((_, process)) => return Err(LockError::Configd(process.to_owned())),
-                // It has the lock and is just writing its name.
+                // The holder has not written its name yet.
                 None => sleep(PAUSE).await,
             }
         }
     }
 }
 
-/// The process that took the lock last. It may have ended.
+/// The process that last acquired the lock. It may have exited.
 pub(crate) fn last_holder(root: &Root) -> Option<u32> {
     pid_of(&fs::read_to_string(root.run_dir().join(FILE_NAME)).ok()?)
 }
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_has_the_tree_open_is_named_with_the_way_to_end_it() {
+    async fn the_lock_error_names_the_holder_and_how_to_stop_it() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
         let configd = Lock::take(&root, Program::Configd).await.expect("nobody else");
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn configd_waits_for_a_pmxcfs_that_ends() {
+    async fn configd_waits_for_a_stopping_pmxcfs() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
         let pmxcfs = Lock::take(&root, Program::Pmxcfs).await.expect("nobody else");

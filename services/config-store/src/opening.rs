@@ -1,4 +1,4 @@
-//! Opening the store and loading the replica from it, also from a store that can only be read.
+//! Opens the store and loads the replica, with a read-only fallback.
 
 use std::{
     path::{Path, PathBuf},
@@ -10,14 +10,14 @@ use quorate_types::NodeId;
 use tokio::sync::mpsc;
 
 use crate::{
-    aside::{self, ArchiveReason},
+    archive::{self, ArchiveReason},
     error::Error,
     identity::Identity,
     rocks::{Store, StoreError},
     store_thread::{Report, StoreThread},
 };
 
-/// Stands for this node while it is in no cluster; never leaves the process.
+/// Placeholder id of a stand-alone node; never leaves the process.
 const STANDALONE_NODE: NodeId = match NodeId::new(1) {
     Ok(node) => node,
     Err(_) => panic!("1 is not 0"),
@@ -27,31 +27,31 @@ const STANDALONE_NODE: NodeId = match NodeId::new(1) {
 pub(crate) struct Opened {
     pub(crate) replica: Replica,
     pub(crate) store: StoreThread,
-    /// What became of the batches that the store was given, and of the store.
+    /// Batch completions and other events from the store thread.
     pub(crate) written: mpsc::UnboundedReceiver<Report>,
     pub(crate) conflict_entries: u64,
     /// Path of the archived corrupt store that this one replaced.
     pub(crate) damaged: Option<PathBuf>,
 }
 
-/// A store, and what to do if it is damaged.
+/// The location of a store, and its recovery policy.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Place<'a> {
     pub(crate) path: &'a Path,
-    /// Whether other nodes have copies: a damaged store is set aside, and they fill a new one.
+    /// Whether other nodes have replicas. If so, a damaged store is archived and a new one is synchronised from them.
     pub(crate) repair: bool,
 }
 
-/// Opens the store, making it if there is none.
+/// Opens the store, and creates it if it is missing.
 ///
 /// # Errors
-/// A store that cannot be opened or read, or is damaged while no other node has a copy.
+/// If the store cannot be opened or read, or is damaged while no other node has a replica.
 pub(crate) fn open(place: Place<'_>, identity: &Identity) -> Result<Opened, Error> {
     match open_as_it_is(place.path, identity) {
         Err(Error::Store(error)) if place.repair && error.is_damage() => {
             let reason = quorate_daemon::telemetry::chain(&error);
-            aside::note_forgotten(place.path)?;
-            let damaged = aside::set_aside(place.path, ArchiveReason::Damaged)?;
+            archive::mark_lost(place.path)?;
+            let damaged = archive::archive_store(place.path, ArchiveReason::Damaged)?;
             tracing::error!(reason, kept = %damaged.display(), "the store is corrupt: resynchronizing from the other nodes");
             Ok(Opened { damaged: Some(damaged), ..open_as_it_is(place.path, identity)? })
         }
@@ -68,8 +68,8 @@ fn open_as_it_is(path: &Path, identity: &Identity) -> Result<Opened, Error> {
     Ok(Opened { replica, store, written, conflict_entries, damaged: None })
 }
 
-/// Like [`open`]; but a store that is there and cannot be written, because the disk is full or broken, is read all the
-/// same. Then the reason comes with it, and the replica must be told that its store has failed.
+/// Like [`open`], but opens an existing store read-only if the disk is full or faulty. The write error is then
+/// returned too, and the caller must report the store failure to the replica.
 ///
 /// # Errors
 /// As [`open`], when the store cannot be read either.
@@ -95,7 +95,7 @@ fn load(store: &Store, path: &Path, identity: &Identity) -> Result<(Replica, u64
     let conflict_entries = store.conflict_entries()?;
     let node = identity.node.unwrap_or(STANDALONE_NODE);
     let mut settings = Settings::new(node, rand::random());
-    settings.store_was_lost = aside::is_forgotten(path);
+    settings.store_was_lost = archive::is_marked_lost(path);
     let mut replica = Replica::load(settings, image);
     replica.handle_input(Instant::now(), Input::LocalMode(identity.node.is_none()));
     Ok((replica, conflict_entries))
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_store_that_cannot_be_written_is_read_and_the_reason_is_told() {
+    async fn an_unwritable_store_opens_read_only_and_reports_the_error() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let alone = Identity { node: None, cluster: String::new() };
         let path = dir.path().join("tree");
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_neither_can_be_made_nor_is_there_is_an_error() {
+    fn a_missing_store_that_cannot_be_created_is_an_error() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let alone = Identity { node: None, cluster: String::new() };
         std::fs::write(dir.path().join("tree"), "a file in the way").expect("writable");
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_damaged_store_is_given_up_only_where_others_have_copies() {
+    async fn a_damaged_store_is_archived_only_if_other_replicas_exist() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let member = Identity { node: NodeId::new(1).ok(), cluster: "lab".to_owned() };
         let path = dir.path().join("tree");
@@ -147,7 +147,7 @@ mod tests {
 
         let opened = open(Place { path: &path, repair: true }, &member).expect("a store in its place");
         let kept = opened.damaged.as_deref().expect("the damaged one is kept");
-        assert!(kept.join("CURRENT").exists() && aside::is_forgotten(&path), "{kept:?}");
+        assert!(kept.join("CURRENT").exists() && archive::is_marked_lost(&path), "{kept:?}");
     }
 
     #[tokio::test]
@@ -162,11 +162,11 @@ mod tests {
 
         let opened = open(place, &member).expect("a store in its place");
 
-        assert!(opened.damaged.is_some() && aside::is_forgotten(&path));
+        assert!(opened.damaged.is_some() && archive::is_marked_lost(&path));
     }
 
     #[test]
-    fn a_store_of_a_newer_format_is_refused_and_stays() {
+    fn a_store_of_a_newer_format_is_rejected_and_kept() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let member = Identity { node: NodeId::new(1).ok(), cluster: "lab".to_owned() };
         let path = dir.path().join("tree");
@@ -181,7 +181,7 @@ mod tests {
             open_or_read(Place { path: &path, repair: true }, &member).map(drop).expect_err("newer");
 
         assert!(matches!(refused, Error::Store(StoreError::Newer { .. })), "{refused:?}");
-        assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 1, "nothing is set aside");
+        assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 1, "nothing is archived");
     }
 
     #[test]
@@ -200,6 +200,6 @@ mod tests {
 
         let message = quorate_daemon::telemetry::chain(&rejected);
         assert!(message.contains("its history has format 2, this release supports up to 1"), "{message}");
-        assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 1, "nothing is set aside");
+        assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 1, "nothing is archived");
     }
 }

@@ -1,7 +1,7 @@
-//! `pmxcfs -l`: the tree alone, in local mode, under the name by which operators know it.
+//! `pmxcfs -l`: runs the config store in local mode, under the command name that operators know.
 //!
-//! The work is configd's (`configd --local`), whose process takes the name `pmxcfs`. This program starts it in the background,
-//! waits until the tree can be used, and says where, or why not. Source: pmxcfs(8).
+//! This program starts `configd --local` in the background, whose process is renamed to `pmxcfs`. It waits until the
+//! store is ready, and reports the mount point or the error. Source: pmxcfs(8).
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -15,7 +15,7 @@ use clap::Parser;
 use quorate_daemon::{EXIT_CONFIGURATION, EXIT_FAILED_START, Root, shutdown::SUPERVISED, telemetry::chain};
 
 const NAME: &str = "pmxcfs";
-/// What the service manager gives to its services; this is none of them.
+/// Environment variables that the service manager sets for its services; the child must not inherit them.
 const MANAGERS: [&str; 4] = [SUPERVISED, "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 
 /// Mounts this node's config store at /etc/pve in local mode.
@@ -51,7 +51,7 @@ enum Error {
     File { path: PathBuf, source: io::Error },
     #[error("cannot run {program}")]
     Run { program: PathBuf, source: io::Error },
-    /// In the daemon's own words.
+    /// The daemon's error message.
     #[error("{0}")]
     Ended(String),
 }
@@ -107,7 +107,7 @@ fn start(args: &Args) -> Result<String, Error> {
     let mut log = open_log(&path).map_err(file(&path))?;
     let before = log.seek(SeekFrom::End(0)).map_err(file(&path))?;
     let output = log.try_clone().map_err(file(&path))?;
-    // A process group of its own: what is typed in this terminal is not meant for it. `/`: it keeps no directory busy.
+    // A separate process group shields it from terminal signals. With `/` as working directory, it keeps no mount busy.
     command.process_group(0).current_dir("/").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(output);
     let mut child = command.spawn().map_err(not_run)?;
     let mut said = String::new();
@@ -127,7 +127,7 @@ fn open_log(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).read(true).append(true).open(path)
 }
 
-/// What a daemon says last is why it ended; without its name, which is not the one that was typed.
+/// Extracts the exit reason from the daemon's last output, without its program name, which the user did not type.
 fn last_line(mut log: File, from: u64) -> Option<String> {
     log.seek(SeekFrom::Start(from)).ok()?;
     let mut text = Vec::new();

@@ -29,9 +29,9 @@ use rocksdb::{
 
 use self::marker::Marker;
 
-/// Memory for writes that are not yet in a table file, per column family: the tree is small.
+/// Memtable size per column family; the tree is small.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
-/// The same for all column families together. Lease renewals fill them even on an idle node.
+/// Total memtable size of all column families. Lease renewals fill them even on an idle node.
 const WRITE_BUFFERS_BYTES: usize = 8 << 20;
 /// Maximum size of the write-ahead log, which bounds the recovery time after a crash.
 const WAL_BYTES_MAX: u64 = 32 << 20;
@@ -41,7 +41,7 @@ const RECORD_OVERHEAD: usize = 12;
 const CONFLICT_READ_BYTES: usize = 1 << 20;
 /// Bytes that a scrub reads between two pauses.
 const SCRUB_BYTES: usize = 1 << 20;
-/// RocksDB's own log files that are kept.
+/// The number of RocksDB info logs to keep.
 const LOG_FILES_KEPT: usize = 3;
 /// The file with RocksDB's sequence number of the last synced write, and its complement as a check.
 const SYNCED: &str = "SYNCED";
@@ -87,10 +87,10 @@ pub enum StoreError {
         path: PathBuf,
         /// RocksDB's sequence number of the last write that is present.
         found: u64,
-        /// That of the last one that is known to have been synced.
+        /// The sequence number of the last write that is known to have been synced.
         synced: u64,
     },
-    /// The file that shows whether synced writes are missing cannot be read.
+    /// The sync marker, which detects lost writes, cannot be read.
     #[error(
         "cannot read the file {SYNCED} of the store in {path}; repair it, or remove it to skip the check for lost writes"
     )]
@@ -122,7 +122,7 @@ pub enum StoreError {
         #[source]
         source: rocksdb::Error,
     },
-    /// Writing failed: a full disk, or a broken one.
+    /// Writing failed: the disk is full or faulty.
     #[error("cannot write the store in {path}")]
     Write {
         /// Its directory.
@@ -152,7 +152,7 @@ impl StoreError {
             {
                 !is_inaccessible(source)
             }
-            // Opening also writes: a disk that fails at that may still have everything.
+            // Opening also writes, so the data may be intact although it fails.
             Self::Open { path, .. } => lacks_manifest(path),
             Self::Read { source, .. } => is_bad_sector(source),
             Self::Marker { source, .. } => source.raw_os_error() == Some(nix::libc::EIO),
@@ -172,7 +172,7 @@ fn is_inaccessible(error: &rocksdb::Error) -> bool {
     text.contains("IO error") && !text.contains("No such file or directory") && !is_bad_sector(error)
 }
 
-/// Whether the file that `CURRENT` names, the list of all other files, is gone.
+/// Whether the manifest, which `CURRENT` names, is missing.
 fn lacks_manifest(store: &Path) -> bool {
     let current = fs::read_to_string(store.join("CURRENT"));
     current.is_ok_and(|name| matches!(store.join(name.trim_end()).try_exists(), Ok(false)))
@@ -227,7 +227,7 @@ impl Store {
             let what = format!("it has the unknown key space '{name}'");
             return Err(StoreError::Newer { path: path.to_owned(), what });
         }
-        // First: the store may be written meanwhile.
+        // Read first, because the store may be written concurrently.
         let synced = last_synced(path)?;
         let open = |mode| {
             let mut options = format::options();
@@ -275,7 +275,7 @@ impl Store {
         Ok(())
     }
 
-    /// Reads everything that a replica starts from.
+    /// Loads the replica's persistent state.
     ///
     /// # Errors
     /// [`StoreError::Read`], [`StoreError::Damaged`], [`StoreError::Newer`].
@@ -290,7 +290,7 @@ impl Store {
         loader.finish().map_err(|source| self.unloadable(source))
     }
 
-    /// Its directory.
+    /// The store's directory.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -298,7 +298,7 @@ impl Store {
     /// Reads the files as the next start would, concurrently with writes, through a second, uncached instance.
     /// `should_continue` is called periodically and may block.
     pub(crate) fn scrub(&self, mut should_continue: impl FnMut() -> bool) -> Result<(), StoreError> {
-        // Once it is open, it holds all its files.
+        // An open instance holds descriptors of all its files.
         self.db.disable_file_deletions().map_err(|source| self.unread(source))?;
         let second = Self::open_read_only(&self.path);
         self.db.enable_file_deletions().map_err(|source| self.unread(source))?;
@@ -586,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_replica_stored_is_there_after_reopening() {
+    fn replica_state_persists_across_reopening() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let before = {
             let store = Store::open(dir.path()).expect("a new store");
@@ -771,7 +771,7 @@ mod tests {
         assert!(bytes < 40 << 20, "{bytes}");
     }
 
-    /// Changes a byte of the newest file with this extension, and returns its name.
+    /// Corrupts a byte of the newest file with this extension, and returns its name.
     fn corrupt(store: &Path, ending: &str) -> String {
         let is_meant = |path: &PathBuf| path.extension().is_some_and(|own| own == ending);
         let path = files(store).into_iter().filter(is_meant).max().expect("such a file");

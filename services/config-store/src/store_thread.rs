@@ -9,7 +9,7 @@ use config_store_core::{Batch, BatchId};
 use tokio::sync::mpsc;
 
 use crate::{
-    aside::{self, ArchiveReason},
+    archive::{self, ArchiveReason},
     error::Error,
     rocks::{Store, StoreError},
     scrub::{self, Scrubber},
@@ -21,7 +21,7 @@ pub(crate) enum Report {
     Written(BatchId, Result<(), StoreError>),
     /// A scrub found corruption.
     Damaged(String),
-    /// A new store is in use; the damaged one is kept there.
+    /// A new store is in use; the damaged one is archived at this path.
     Rewritten { kept: PathBuf, conflict_entries: u64 },
     /// The store is closed, and the thread has ended.
     Closed(Error),
@@ -121,7 +121,7 @@ fn work(
                     let path = store.path().to_owned();
                     drop((scrubber, store));
                     scrub::exchange(&path, &beside)?;
-                    let kept = aside::set_aside(&beside, ArchiveReason::Damaged)?;
+                    let kept = archive::archive_store(&beside, ArchiveReason::Damaged)?;
                     (store, scrubber) = with_scrubber(Store::open(&path)?)?;
                     let _ =
                         reports.send(Report::Rewritten { kept, conflict_entries: store.conflict_entries()? });

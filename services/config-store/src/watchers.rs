@@ -19,7 +19,7 @@ struct Watcher {
     prefixes: Vec<ConfigPath>,
     /// The version that the watcher resumed from or was last notified of.
     knows: u64,
-    /// Where it resumed, until that is known to lie in this replica's history.
+    /// The resume point, until it is verified against this replica's history.
     resumed: Option<Resume>,
     bursts: mpsc::Sender<Result<Burst, Error>>,
 }
@@ -58,7 +58,7 @@ impl Watchers {
                 (knows, backlog, fits.is_none().then_some(after))
             }
         };
-        // One place is kept for the error that ends the stream of a slow reader.
+        // One slot is reserved for the error that ends the stream of a slow reader.
         let (sender, bursts) = mpsc::channel(BURSTS_MAX + 1);
         // A change drops the closed watchers, but an idle store has none. Pruning before the list grows is amortized O(1).
         if self.0.len() == self.0.capacity() {
@@ -102,7 +102,7 @@ impl Watchers {
 }
 
 impl Resume {
-    /// Whether the replica's history leads through this place; `None` while it is behind and not in sync.
+    /// Whether the replica's history contains this resume point; `None` while it is behind and not in sync.
     fn fits(self, replica: &Replica) -> Option<bool> {
         if self.version > replica.log().tip() {
             return matches!(replica.state(), State::Synced | State::Local).then_some(false);
@@ -128,7 +128,7 @@ impl Watcher {
         self.send(reloaded(version, log))
     }
 
-    /// False if the watcher is gone or too slow.
+    /// Returns false if the watcher has disconnected or is too slow.
     fn send(&self, burst: Burst) -> bool {
         if self.bursts.capacity() <= 1 {
             let _ = self.bursts.try_send(Err(Error::SlowReader));
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_reset_a_watcher_is_told_versions_that_it_knew_before() {
+    fn after_a_reset_a_watcher_receives_versions_that_it_had_seen() {
         let node = quorate_types::NodeId::new(1).expect("not 0");
         let replica =
             Replica::load(config_store_core::Settings::new(node, 1), config_store_core::Image::default());
@@ -256,7 +256,7 @@ mod tests {
         assert_eq!(versions, [4, 5]);
     }
 
-    /// A replica in no cluster that has made these directories.
+    /// A stand-alone replica that has created these directories.
     fn alone_with(names: &[&str]) -> Replica {
         use config_store_core::{Image, Input, Operation, OperationRequest, Output, RequestId, Settings};
         let now = std::time::Instant::now();
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn who_resumes_in_another_history_or_beyond_the_end_reads_again() {
+    fn a_watcher_that_resumes_in_another_history_or_beyond_the_end_reloads() {
         let mut watchers = Watchers::default();
         let first = watch(&mut watchers, &alone_with(&["a", "b"]), None).backlog.remove(0);
         let after = Some(Resume { version: first.version, history: first.history });
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn who_resumed_ahead_of_a_replica_that_was_not_in_sync_is_judged_when_it_is() {
+    fn a_resume_point_ahead_of_the_replica_is_validated_once_it_is_in_sync() {
         let history = history_at(alone_with(&["a", "b"]).log(), 3);
         for (names, expected) in [(["a", "b"], None), (["x", "b"], Some(vec![Kind::Reloaded]))] {
             let node = quorate_types::NodeId::new(1).expect("not 0");
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_told_once_if_any_prefix_has_it() {
+    fn a_change_is_sent_once_if_any_prefix_matches() {
         let path = |text: &str| text.parse::<ConfigPath>().expect("a path");
         let changes = [(1, "ha/groups.cfg"), (2, "hardware"), (3, "storage.cfg")];
         let changes = changes.map(|(version, name)| Change { path: path(name), ..written(version) });
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_one_empty_burst_with_the_version_of_the_tree() {
+    fn an_empty_backlog_is_one_empty_burst_with_the_tree_version() {
         let bursts = split(std::iter::empty(), 9);
         assert_eq!((bursts.len(), bursts[0].changes.len(), bursts[0].version), (1, 0, 9));
     }

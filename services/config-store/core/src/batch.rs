@@ -1,18 +1,18 @@
-//! What must be written to storage together: one atomic, synced batch.
+//! Atomic, synced write batches.
 //!
 //! Key spaces (a column family each in a real store):
 //!
 //! | space | key | value |
 //! |---|---|---|
 //! | meta | `replica`, `epochs`, `lineage` | [`Meta`]; the table of epochs; see `lineage.rs` |
-//! | entry | inode, big-endian | fields of an entry, and the version under which its content lies |
-//! | content | inode, version, big-endian | bytes of a file, now or before; absent when empty |
+//! | entry | inode, big-endian | fields of an entry, and the version under which its content is stored |
+//! | content | inode, version, big-endian | current or earlier content of a file; absent when empty |
 //! | history | version, big-endian, then the path | a version of a path (`history/`) |
 //! | log | version, big-endian | a record |
 //! | conflict | number, index, big-endian | a conflict copy (`conflict.rs`) |
 //!
-//! Contents are apart from fields, so that a rename or a new mtime rewrites no content; each version of a content has a
-//! key of its own, so that keeping the old one costs nothing.
+//! Contents are stored separately from fields, so that a rename or a new mtime rewrites no content. Each version of a
+//! content has its own key, so that retaining the old one needs no copy.
 
 use std::collections::BTreeMap;
 
@@ -36,15 +36,15 @@ pub type BatchId = u64;
 /// Key of [`Meta`] in [`Space::Meta`].
 pub const META_KEY: &[u8] = b"replica";
 pub(crate) const EPOCHS_KEY: &[u8] = b"epochs";
-/// The format of all that is stored: the first byte of the value at [`META_KEY`], in every version.
+/// The storage format version: the first byte of the value at [`META_KEY`], in every release.
 pub const META_FORMAT: u8 = 2;
-/// That of a store without electorates, which older versions can read.
+/// The format of a store without electorates, which older versions can read.
 const META_FORMAT_PLAIN: u8 = 1;
 
-/// A space of keys.
+/// A key space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Space {
-    /// What is true of the whole replica.
+    /// Replica-wide metadata.
     Meta,
     /// Fields of entries.
     Entry,
@@ -54,7 +54,7 @@ pub enum Space {
     Log,
     /// Conflict copies.
     Conflict,
-    /// What was at which path, and who changed it.
+    /// The file history: earlier versions of each path, and their authors.
     History,
 }
 
@@ -63,7 +63,7 @@ impl Space {
     pub const ALL: [Self; 6] =
         [Self::Meta, Self::Entry, Self::Content, Self::Log, Self::Conflict, Self::History];
 
-    /// Its name in a store.
+    /// The name of its column family.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -80,7 +80,7 @@ impl Space {
 /// One key that is put or deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Write {
-    /// Where.
+    /// The key space.
     pub space: Space,
     /// The key.
     pub key: Bytes,
@@ -88,8 +88,8 @@ pub struct Write {
     pub value: Option<Bytes>,
 }
 
-/// Writes that belong together: after a crash there are all of them or none. They must be on disk
-/// (synced) before `Input::Stored` is handed in, and batches must be written in the order of their ids.
+/// An atomic set of writes: after a crash, all or none are present. They must be durable
+/// (synced) before `Input::Stored` is fed, and batches must be written in the order of their ids.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     /// Number of the batch.
@@ -106,7 +106,7 @@ impl Batch {
     }
 }
 
-/// What is true of the whole replica: stored with every batch.
+/// Replica-wide metadata, stored with every batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Meta {
     /// The highest epoch that the replica promised to take part in.
@@ -119,11 +119,11 @@ pub struct Meta {
     pub chain: ChainHash,
     /// Checksum of the tree.
     pub checksum: Checksum,
-    /// How many conflict copies were made: the number of the next one.
+    /// The number of conflict copies created so far, which is also the next copy's number.
     pub conflicts: u64,
     /// The version up to which everything is known to be committed.
     pub committed: u64,
-    /// Whose votes count in these epochs.
+    /// The electorates of these epochs.
     pub electorates: Electorates,
 }
 
@@ -207,7 +207,7 @@ impl BatchBuilder {
         self.writes.get(&(Space::Content, content_key(entry.inode(), entry.stored_at()))) == Some(&None)
     }
 
-    /// Fields, and the content if it is touched. What is stored under other versions is the history's affair.
+    /// Writes the fields, and the content if it changed. The history manages the contents of other versions.
     pub(crate) fn put_entry(&mut self, entry: &Entry, touched: Touched) {
         self.put(Space::Entry, number_key(entry.inode()), entry.stored_head());
         if touched == Touched::Content && !entry.content().is_empty() {
@@ -250,7 +250,7 @@ impl BatchBuilder {
         }
     }
 
-    /// Everything collected, with the meta record, as one batch.
+    /// Returns the collected writes and the meta record as one batch.
     pub(crate) fn cut(&mut self, id: BatchId, meta: &Meta) -> Batch {
         self.put(Space::Meta, Bytes::from_static(META_KEY), meta.encode());
         self.meta = false;
@@ -263,7 +263,7 @@ pub(crate) fn number_key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
 
-/// Where a content lies; those from before there was a history lie under the inode alone.
+/// The key of a content. Contents that predate the file history are keyed by inode alone.
 #[must_use]
 pub fn content_key(inode: u64, stored_at: u64) -> Bytes {
     let mut key = BytesMut::with_capacity(16);

@@ -50,7 +50,7 @@ pub enum Input {
         /// The ring.
         ring: RingId,
         /// The latest confirmed request; it covers all earlier ones.
-        question: u64,
+        request: u64,
     },
     /// All messages of one token visit have been delivered, and can be stored.
     EndOfBatch,
@@ -121,7 +121,7 @@ pub enum Output {
     /// lost.
     Confirm {
         /// An increasing request number.
-        question: u64,
+        request: u64,
     },
     /// Pass a request to another node's [`Replica::serve`](crate::Replica::serve), point to point and at most once, then
     /// feed [`Input::Fetched`].

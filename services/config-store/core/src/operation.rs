@@ -1,8 +1,8 @@
-//! Operations: what a write does to the tree, and how it travels and is identified.
+//! Write operations, their request ids and their wire format.
 //!
-//! An [`Envelope`] is one operation with who asked, when, and in which trace. It is encoded once, by its
-//! originator; every replica keeps and hashes those very bytes, so what a newer version put into the
-//! extension area survives an older one.
+//! An [`Envelope`] is one operation with its caller, timestamp and trace context. It is encoded once, by its
+//! originator; every replica stores and hashes exactly those bytes, so extensions added by a newer version
+//! survive on an older one.
 //!
 //! | field | size | meaning |
 //! |---|---|---|
@@ -15,7 +15,7 @@
 //! | extensions | 2 + n | (tag 2, length 2, bytes)*; unknown tags are skipped |
 //! | body | 2 + n | the fields of the kind; more is skipped |
 //!
-//! The content of a file travels behind this head, or in parts (`message.rs`). Little-endian.
+//! A file's content follows this header, or is sent in parts (`message.rs`). Little-endian.
 
 use std::{fmt, sync::Arc};
 
@@ -30,16 +30,16 @@ use crate::{
 const FORMAT: u8 = 1;
 /// Kind of a transaction, whose operations are its content.
 const TRANSACTION: u8 = 9;
-/// Extension: who asked for it, as text (such as `root@unix:4711/0`).
+/// Extension tag: the caller, as text (such as `root@unix:4711/0`).
 pub const CALLER_TAG: u16 = 1;
-/// Longest name of a caller in bytes; what is longer is cut.
+/// Maximum length of a caller's name in bytes; longer names are truncated.
 pub const CALLER_MAX: usize = 255;
 
 /// Identifies a request across retries, nodes and restarts: 16 bytes from the client or its daemon.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RequestId(pub [u8; 16]);
 
-/// The order of the bytes, without a call of `memcmp` for each key of a search.
+/// Lexicographic byte order, without a call of `memcmp` for each key of a search.
 impl Ord for RequestId {
     #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
@@ -65,7 +65,7 @@ impl fmt::Debug for RequestId {
     }
 }
 
-/// W3C trace context: in which trace a write happens, and under which span.
+/// The W3C trace context of a write: its trace and parent span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceContext {
     /// Trace id.
@@ -76,15 +76,15 @@ pub struct TraceContext {
     pub flags: u8,
 }
 
-/// What an entry must be like for the operation to happen.
+/// A precondition on an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Expect {
-    /// Anything.
+    /// No precondition.
     #[default]
     Any,
-    /// There is no such entry.
+    /// The entry does not exist.
     Absent,
-    /// There is such an entry.
+    /// The entry exists.
     Present,
     /// The entry's last change was this version.
     Version(u64),
@@ -95,16 +95,16 @@ pub enum Expect {
 /// One change of the tree. Parent directories must exist; names are never resolved through links.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
-    /// Makes an empty file; refused if the name exists.
+    /// Creates an empty file; rejected if the name exists.
     Create {
         /// The new file.
         path: ConfigPath,
     },
-    /// Writes a whole file, making it if need be.
+    /// Writes a whole file, and creates it if it is missing.
     Put {
         /// The file.
         path: ConfigPath,
-        /// What must hold before.
+        /// The precondition.
         expect: Expect,
         /// Its new content.
         content: Bytes,
@@ -113,14 +113,14 @@ pub enum Operation {
     Write {
         /// The file.
         path: ConfigPath,
-        /// Where to write, in bytes.
+        /// Offset in bytes.
         offset: u32,
-        /// Whether the file ends after what was written.
+        /// Whether to truncate the file after the written data.
         truncate: bool,
-        /// What to write.
+        /// The data to write.
         content: Bytes,
     },
-    /// Makes an empty directory; refused if the name exists.
+    /// Creates an empty directory; rejected if the name exists.
     Mkdir {
         /// The new directory.
         path: ConfigPath,
@@ -131,16 +131,16 @@ pub enum Operation {
         from: ConfigPath,
         /// Its new path.
         to: ConfigPath,
-        /// What must hold of `from`.
+        /// The precondition on `from`.
         expect: Expect,
-        /// Refuse if `to` exists.
+        /// Fail if `to` exists.
         no_replace: bool,
     },
     /// Removes a file or an empty directory.
     Delete {
         /// The entry.
         path: ConfigPath,
-        /// What must hold before.
+        /// The precondition.
         expect: Expect,
     },
     /// Sets the modification time. Refreshes a lock if the path is a lock directory.
@@ -150,14 +150,14 @@ pub enum Operation {
         /// Whole UTC seconds.
         mtime: u32,
     },
-    /// Changes nothing, and is refused unless the entry is as expected: for transactions.
+    /// Asserts a precondition in a transaction, and changes nothing.
     Check {
         /// The entry.
         path: ConfigPath,
-        /// What must hold.
+        /// The precondition.
         expect: Expect,
     },
-    /// Several operations that happen together or not at all.
+    /// Several operations that are applied atomically.
     Transaction(Transaction),
 }
 
@@ -178,7 +178,7 @@ impl Operation {
         }
     }
 
-    /// The word for logs and spans.
+    /// The operation's name in logs and spans.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -194,7 +194,7 @@ impl Operation {
         }
     }
 
-    /// The operations that it is made of: those of a transaction, or itself.
+    /// The operations of a transaction, or else the operation itself.
     #[must_use]
     pub fn each(&self) -> &[Self] {
         match self {
@@ -203,7 +203,7 @@ impl Operation {
         }
     }
 
-    /// The bytes that travel behind its head: those of a file, all of a transaction; empty for most kinds.
+    /// The payload after the header: a file's content or an encoded transaction; empty for most kinds.
     #[must_use]
     pub fn content(&self) -> Bytes {
         match self {
@@ -300,7 +300,7 @@ fn expect(body: &mut Reader) -> Result<Expect, WireError> {
     })
 }
 
-/// Values that later versions add to an envelope: (tag, bytes), unknown tags carried along untouched.
+/// Envelope extensions as (tag, bytes). Unknown tags are preserved.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Extensions(Bytes);
 
@@ -321,7 +321,7 @@ impl Extensions {
         Ok(())
     }
 
-    /// Adds who asks, cut to [`CALLER_MAX`] bytes.
+    /// Adds the caller, truncated to [`CALLER_MAX`] bytes.
     ///
     /// # Errors
     /// As [`Extensions::push`].
@@ -329,7 +329,7 @@ impl Extensions {
         self.push(CALLER_TAG, &caller.as_bytes()[..caller.floor_char_boundary(CALLER_MAX)])
     }
 
-    /// Who asked, if that is known.
+    /// The caller, if known.
     #[must_use]
     pub fn caller(&self) -> Option<Arc<str>> {
         let value = self.get(CALLER_TAG)?;
@@ -351,7 +351,7 @@ impl Extensions {
     }
 }
 
-/// An operation as it travels and as it is logged.
+/// An operation with its metadata, as it is sent and logged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
     /// Id of the request, for retries.
@@ -360,16 +360,16 @@ pub struct Envelope {
     pub origin: u32,
     /// The originator's clock in whole UTC seconds. Becomes the entry's mtime.
     pub mtime: u32,
-    /// In which trace this happens.
+    /// The trace context.
     pub trace: Option<TraceContext>,
-    /// What later versions add.
+    /// Fields added by later versions.
     pub extensions: Extensions,
-    /// What to do.
+    /// The operation to apply.
     pub operation: Operation,
 }
 
 impl Envelope {
-    /// The bytes before the content.
+    /// Encodes the header, which precedes the content.
     #[must_use]
     pub fn encode_head(&self) -> Bytes {
         let mut body = BytesMut::with_capacity(128);
@@ -392,10 +392,10 @@ impl Envelope {
         out.freeze()
     }
 
-    /// Reads a head and joins it with its content.
+    /// Decodes a header and combines it with its content.
     ///
     /// # Errors
-    /// [`WireError`] when the bytes are no operation that this version knows.
+    /// [`WireError`] if the bytes are not an operation that this version supports.
     pub fn decode(head: Bytes, content: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(head);
         let format = reader.u8()?;

@@ -1,8 +1,8 @@
-//! State transfers: the winner's side cuts items into pieces, the loser's side puts them together.
+//! State transfers: the winner splits items into pieces, and the loser reassembles them.
 //!
-//! A transfer is a stream of items, each behind a 32-bit length, cut into pieces without regard to the
-//! items. The winner's tree does not change while it serves, so items are encoded only when their piece
-//! is due: a transfer of the whole tree needs no copy of it.
+//! A transfer is a stream of items, each with a 32-bit length prefix, split into pieces regardless of item
+//! boundaries. The winner's tree does not change during a transfer, so items are encoded lazily, and a
+//! full transfer needs no copy of the tree.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,7 +19,7 @@ use crate::{
     wire::{Put, Reader, WireError},
 };
 
-/// Largest encoded item: an entry of a full file, with its fields.
+/// Maximum size of an encoded item: an entry with its fields and a file of the maximum size.
 const ITEM_MAX: usize = FILE_CEILING + 4096;
 
 /// The bucket of an inode.
@@ -28,7 +28,7 @@ pub(crate) fn bucket_of(inode: u64) -> usize {
     usize::try_from(inode % BUCKETS as u64).expect("a remainder below the number of buckets")
 }
 
-/// The sum of entry hashes in each bucket: different entries, different sums (but for one in 2^64).
+/// The sum of entry hashes in each bucket. Different entries collide with a probability of 2^-64.
 #[must_use]
 pub(crate) fn bucket_sums(tree: &Tree) -> Vec<u64> {
     let mut sums = vec![0_u64; BUCKETS];
@@ -40,7 +40,7 @@ pub(crate) fn bucket_sums(tree: &Tree) -> Vec<u64> {
     sums
 }
 
-/// What the winner's history is: the loser's will be the same.
+/// Describes the winner's history, which the loser adopts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct History {
     pub(crate) root: Root,
@@ -116,7 +116,7 @@ impl Item {
     }
 }
 
-/// An item that is encoded when its piece is due.
+/// An item that is encoded lazily.
 #[derive(Debug, Clone)]
 enum Lazy {
     Ready(Box<Item>),
@@ -161,7 +161,7 @@ impl Job {
         Self { to, kind, items, buffer: BytesMut::new(), started: false }
     }
 
-    /// What changed after `since`: for replicas that are a prefix of this history.
+    /// The changes after `since`, for replicas whose history is a prefix of this one.
     pub(crate) fn delta(to: Vec<NodeId>, since: u64, history: History, tree: &Tree, log: &Log) -> Self {
         let mut items = VecDeque::from([Lazy::Ready(Box::new(Item::History(history)))]);
         items.extend(log.after(since).map(|record| Lazy::Record(record.version())));
@@ -185,7 +185,7 @@ impl Job {
         Self::new(vec![to], StreamKind::Index, items)
     }
 
-    /// Entries that were asked for.
+    /// The requested entries.
     pub(crate) fn entries(to: NodeId, inodes: &[u64]) -> Self {
         let items = inodes.iter().map(|inode| Lazy::Entry(*inode)).collect();
         Self::new(vec![to], StreamKind::Entries, items)
@@ -208,7 +208,7 @@ impl Job {
     }
 }
 
-/// What a loser has received of the winner's state.
+/// The part of the winner's state that a loser has received.
 #[derive(Debug, Default)]
 pub(crate) struct Received {
     pub(crate) history: Option<History>,
@@ -223,7 +223,7 @@ impl Received {
     /// Adds a piece.
     ///
     /// # Errors
-    /// [`WireError`] when the winner sends what cannot be read; the transfer is useless then.
+    /// [`WireError`] if the piece cannot be decoded; the transfer must then be discarded.
     pub(crate) fn add(&mut self, bytes: &[u8]) -> Result<(), WireError> {
         self.buffer.extend_from_slice(bytes);
         while let Some(length) = self.buffer.first_chunk().map(|length| u32::from_le_bytes(*length) as usize)
@@ -251,7 +251,7 @@ impl Received {
         }
     }
 
-    /// After an index: which entries this tree lacks, and which ones it has too much.
+    /// Compares this tree with a received index to find its missing and its surplus entries.
     pub(crate) fn compare(&self, tree: &Tree) -> (Vec<u64>, Vec<u64>) {
         let same = |inode: u64, hash: &[u8; 32]| tree.entry(inode).is_some_and(|entry| entry.hash() == hash);
         let wanted = self.index.iter().filter(|(inode, hash)| !same(*inode, hash)).map(|(inode, _)| *inode);
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn an_index_lists_only_the_buckets_that_differ() {
-        // given: one entry changed, one lost, one too much
+        // given: one entry changed, one missing, one surplus
         let theirs = tree(3000);
         let mut ours = theirs.clone();
         for operation in [

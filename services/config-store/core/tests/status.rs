@@ -182,7 +182,7 @@ fn a_value_reaches_all_members_and_an_empty_one_removes_it() {
     world.publish(1, "rrd/pve2-node/n1", "1:2:U");
     world.settle();
     assert_eq!(world.versions(3, 2), [("kv/version".to_owned(), 1)]);
-    assert_eq!(world.stores[&3].figures(world.now).count(), 1);
+    assert_eq!(world.stores[&3].metrics(world.now).count(), 1);
     world.publish(2, "kv/version", "");
     world.settle();
     assert_eq!((world.value(1, 2, "kv/version"), world.versions(3, 2)), (None, vec![]));

@@ -1,4 +1,4 @@
-//! `.rrd`: the newest figures, one line for each key, in pmxcfs's layout.
+//! `.rrd`: the newest metrics, one line for each key, in pmxcfs's layout.
 
 use bytes::Bytes;
 
@@ -13,9 +13,9 @@ fn columns(key: &str) -> Option<usize> {
 }
 
 /// The text, for keys in order.
-pub(crate) fn rrd<'a>(figures: impl Iterator<Item = (&'a str, &'a Bytes)>) -> Vec<u8> {
+pub(crate) fn rrd<'a>(metrics: impl Iterator<Item = (&'a str, &'a Bytes)>) -> Vec<u8> {
     let mut text = Vec::new();
-    for (key, values) in figures {
+    for (key, values) in metrics {
         text.extend_from_slice(key.as_bytes());
         let mut values: Vec<&[u8]> = values.split(|byte| *byte == b':').collect();
         if let Some(count) = columns(key) {
@@ -36,9 +36,9 @@ mod tests {
 
     #[test]
     fn each_key_has_a_line() {
-        let figures =
+        let metrics =
             [("pve2-node/node1", Bytes::from_static(b"86400:c:1")), ("pve2.3-vm/100", "9:web".into())];
-        let text = rrd(figures.iter().map(|(key, values)| (*key, values)));
+        let text = rrd(metrics.iter().map(|(key, values)| (*key, values)));
         assert_eq!(
             String::from_utf8(text).expect("text"),
             "pve2-node/node1:86400:c:1:U:U:U:U:U:U:U:U:U:U:U:U\npve2.3-vm/100:9:web:U:U:U:U:U:U:U:U:U:U:U:U:U\n"

@@ -21,7 +21,7 @@ impl Generated for Status {
             GeneratedFile::Clusterlog => {
                 clusterlog(self.store().log().newest_first().take(LOG_ENTRIES)).into()
             }
-            GeneratedFile::Rrd => rrd(self.store().figures(Instant::now())).into(),
+            GeneratedFile::Rrd => rrd(self.store().metrics(Instant::now())).into(),
             GeneratedFile::Debug => Bytes::from_static(if self.debug() { b"1\n" } else { b"0\n" }),
         }
     }

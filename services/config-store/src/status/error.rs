@@ -64,8 +64,8 @@ impl QueryError {
         match self {
             Self::Store(error) => match error {
                 StatusError::KeyInvalid { .. } => (InvalidArgument, Reason::KeyInvalid, "EINVAL"),
-                StatusError::FiguresInvalid { .. } => (InvalidArgument, Reason::FiguresInvalid, "EINVAL"),
-                StatusError::ValueTooLarge { .. } | StatusError::FiguresTooLarge { .. } => {
+                StatusError::MetricsInvalid { .. } => (InvalidArgument, Reason::FiguresInvalid, "EINVAL"),
+                StatusError::ValueTooLarge { .. } | StatusError::MetricsTooLarge { .. } => {
                     (ResourceExhausted, Reason::ValueTooLarge, "EFBIG")
                 }
                 StatusError::Full => (ResourceExhausted, Reason::StatusFull, "ENOSPC"),

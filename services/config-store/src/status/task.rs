@@ -19,7 +19,7 @@ use super::{Status, datacenter};
 use crate::{
     conf_guard::COROSYNC_CONF,
     group::{GroupInput, Outgoing},
-    group_events::{self, Happened},
+    group_events::{self, DecodedEvent},
     identity::IdentitySource,
     view::Notice,
 };
@@ -98,9 +98,9 @@ impl Task {
             GroupInput::Batch(events) => {
                 events
                     .into_iter()
-                    .filter_map(group_events::happened)
-                    .filter_map(Happened::for_status)
-                    .for_each(|happened| self.feed(happened));
+                    .filter_map(group_events::decode)
+                    .filter_map(DecodedEvent::for_status)
+                    .for_each(|input| self.feed(input));
             }
         }
     }

@@ -278,7 +278,7 @@ impl ConfigDaemon {
                     continue;
                 }
                 GroupEvent::Hint { origin, payload, .. } => Input::Hint { from: origin, payload },
-                GroupEvent::Confirmed { ring, request: question } => Input::Confirmed { ring, question },
+                GroupEvent::Confirmed { ring, request } => Input::Confirmed { ring, request },
                 GroupEvent::Joined { .. } | GroupEvent::Configuration { .. } => continue,
             };
             self.input(now, input);
@@ -386,7 +386,7 @@ impl ConfigDaemon {
                 self.send(Message::GroupMulticast(payload));
             }
             Output::Hint(payload) => self.send(Message::GroupHint(payload)),
-            Output::Confirm { question } => self.send(Message::GroupConfirm(question)),
+            Output::Confirm { request } => self.send(Message::GroupConfirm(request)),
             Output::Fetch { peer, transfer, request, .. } => {
                 self.effects.push_back(Effect::Fetch { peer, transfer, request });
             }

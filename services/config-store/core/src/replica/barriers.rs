@@ -80,8 +80,8 @@ impl Barriers {
 
 impl Replica {
     pub(super) fn request_confirmation(&mut self, now: Instant) {
-        if let Some(question) = self.barriers.request(now) {
-            self.outputs.push_back(Output::Confirm { question });
+        if let Some(request) = self.barriers.request(now) {
+            self.outputs.push_back(Output::Confirm { request });
         }
     }
 

@@ -20,7 +20,7 @@
 mod active;
 mod adopt;
 mod barriers;
-mod forgotten;
+mod blank;
 mod learner;
 mod levels;
 mod locks;
@@ -317,7 +317,7 @@ impl Replica {
             Input::Transitional => self.transitional(),
             Input::Message { from, payload } => self.message(now, from, payload),
             Input::Hint { from, payload } => self.hint(from, payload),
-            Input::Confirmed { ring, question } => self.confirmed(now, ring, question),
+            Input::Confirmed { ring, request } => self.confirmed(now, ring, request),
             Input::EndOfBatch => self.flush(),
             Input::GroupLost => self.detach(Reason::GroupLost),
             Input::Quorum(view) => self.quorum(now, Some(view)),
@@ -348,8 +348,8 @@ impl Replica {
     /// Returns the next output, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         let output = self.outputs.pop_front()?;
-        if let Output::Confirm { question } = &output {
-            self.barriers.mark_sent(*question);
+        if let Output::Confirm { request } = &output {
+            self.barriers.mark_sent(*request);
         }
         Some(output)
     }

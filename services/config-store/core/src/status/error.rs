@@ -21,7 +21,7 @@ pub enum StatusError {
     },
     /// The metrics of an `rrd/` key are too long.
     #[error("the metrics record '{key}' has {size} bytes, at most {RRD_VALUE_MAX} are allowed")]
-    FiguresTooLarge {
+    MetricsTooLarge {
         /// Its key.
         key: String,
         /// Their size in bytes.
@@ -29,7 +29,7 @@ pub enum StatusError {
     },
     /// The metrics of an `rrd/` key are not one line of text.
     #[error("invalid metrics record '{key}': expected one line of text")]
-    FiguresInvalid {
+    MetricsInvalid {
         /// Its key.
         key: String,
     },

@@ -51,7 +51,7 @@ pub enum StatusMessage {
         snapshot: u64,
     },
     /// New metrics, by key.
-    Figures(Vec<(String, Bytes)>),
+    Metrics(Vec<(String, Bytes)>),
     /// The sender's new log entries.
     Log(Vec<LogEntry>),
     /// A part of the sender's log.
@@ -104,7 +104,7 @@ impl StatusMessage {
             Self::Begin { .. } => 1,
             Self::Values(_) => 2,
             Self::End { .. } => 3,
-            Self::Figures(_) => 4,
+            Self::Metrics(_) => 4,
             Self::Log(_) => 5,
             Self::LogState(_) => 6,
         }
@@ -121,7 +121,7 @@ impl StatusMessage {
                 out.put_count(items.len());
                 items.iter().for_each(|item| put_value(out, item));
             }
-            Self::Figures(items) => {
+            Self::Metrics(items) => {
                 out.put_count(items.len());
                 for (key, text) in items {
                     out.put_short(key.as_bytes());
@@ -140,7 +140,7 @@ impl StatusMessage {
             1 => Self::Begin { snapshot: body.u64()?, log_sum: body.u64()? },
             2 => Self::Values(items(&mut body, 11, value)?),
             3 => Self::End { snapshot: body.u64()? },
-            4 => Self::Figures(items(&mut body, 6, figures)?),
+            4 => Self::Metrics(items(&mut body, 6, metrics)?),
             5 => Self::Log(items(&mut body, 21, LogEntry::read)?),
             6 => Self::LogState(items(&mut body, 21, LogEntry::read)?),
             _ => return Ok(None),
@@ -176,7 +176,7 @@ fn value(body: &mut Reader) -> Result<ValueItem, WireError> {
     Ok(ValueItem { key, revision, value: value.transpose()? })
 }
 
-fn figures(body: &mut Reader) -> Result<(String, Bytes), WireError> {
+fn metrics(body: &mut Reader) -> Result<(String, Bytes), WireError> {
     let key = key(body)?;
     let text = body.long("figures", RRD_VALUE_MAX)?;
     match super::rrd::check(&key, Bytes::copy_from_slice(&text)) {
@@ -213,14 +213,14 @@ mod tests {
         let bytes = proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from);
         let item = ("[ -~]{1,30}", any::<u64>(), proptest::option::of(bytes))
             .prop_map(|(key, revision, value)| ValueItem { key, revision, value });
-        let figures = ("[ -~]{1,30}", "[0-9U:]{0,40}").prop_map(|(key, text)| (key, Bytes::from(text)));
+        let metrics = ("[ -~]{1,30}", "[0-9U:]{0,40}").prop_map(|(key, text)| (key, Bytes::from(text)));
         let entries = || proptest::collection::vec(entry(), 0..4);
         prop_oneof![
             (any::<u64>(), any::<u64>())
                 .prop_map(|(snapshot, log_sum)| StatusMessage::Begin { snapshot, log_sum }),
             proptest::collection::vec(item, 0..4).prop_map(StatusMessage::Values),
             any::<u64>().prop_map(|snapshot| StatusMessage::End { snapshot }),
-            proptest::collection::vec(figures, 0..4).prop_map(StatusMessage::Figures),
+            proptest::collection::vec(metrics, 0..4).prop_map(StatusMessage::Metrics),
             entries().prop_map(StatusMessage::Log),
             entries().prop_map(StatusMessage::LogState),
         ]

@@ -113,7 +113,7 @@ pub struct StatusStore {
     node: Option<NodeId>,
     own: Values,
     peers: BTreeMap<NodeId, Values>,
-    figures: RrdTable,
+    metrics: RrdTable,
     log: ClusterLog,
     members: Vec<NodeId>,
     sender: Sender,
@@ -135,7 +135,7 @@ impl StatusStore {
             node: None,
             own: Values::default(),
             peers: BTreeMap::new(),
-            figures: RrdTable::default(),
+            metrics: RrdTable::default(),
             log: ClusterLog::default(),
             members: Vec::new(),
             sender: Sender::new(incarnation),
@@ -184,10 +184,10 @@ impl StatusStore {
         check_key(key)?;
         // A slice of the request would keep its whole receive buffer alive.
         let value = Bytes::copy_from_slice(&value);
-        if let Some(figures_key) = key.strip_prefix(RRD_PREFIX) {
-            let figures = rrd::check(key, value)?;
-            self.figures.insert(now, figures_key, figures);
-            self.sender.figures(figures_key);
+        if let Some(metrics_key) = key.strip_prefix(RRD_PREFIX) {
+            let metrics = rrd::check(key, value)?;
+            self.metrics.insert(now, metrics_key, metrics);
+            self.sender.metrics(metrics_key);
         } else {
             self.set_own(key, value)?;
         }
@@ -250,8 +250,8 @@ impl StatusStore {
     }
 
     /// Unexpired metrics, by key (without `rrd/`).
-    pub fn figures(&self, now: Instant) -> impl Iterator<Item = (&str, &Bytes)> {
-        self.figures.live(now)
+    pub fn metrics(&self, now: Instant) -> impl Iterator<Item = (&str, &Bytes)> {
+        self.metrics.live(now)
     }
 
     /// The cluster log.
@@ -336,8 +336,8 @@ impl StatusStore {
             StatusMessage::End { snapshot } => {
                 self.peers.entry(from).or_default().end(incarnation, snapshot);
             }
-            StatusMessage::Figures(items) => {
-                items.into_iter().for_each(|(key, text)| self.figures.insert(now, &key, text));
+            StatusMessage::Metrics(items) => {
+                items.into_iter().for_each(|(key, text)| self.metrics.insert(now, &key, text));
             }
             StatusMessage::Log(entries) => {
                 entries.into_iter().for_each(|entry| _ = self.log.receive(entry));
@@ -382,7 +382,7 @@ impl StatusStore {
 
     /// Sends pending messages while the window has room.
     fn send(&mut self) {
-        while let Some(message) = self.sender.next(&self.own, &self.figures, &self.log) {
+        while let Some(message) = self.sender.next(&self.own, &self.metrics, &self.log) {
             self.outputs.push_back(StatusOutput::Multicast(message));
         }
     }

@@ -19,29 +19,29 @@ const KEYS_MAX: usize = 65_536;
 const SWEEP: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
-struct Figures {
-    came: Instant,
+struct Record {
+    received: Instant,
     text: Bytes,
 }
 
 /// The unexpired metrics.
 #[derive(Debug, Default)]
 pub(super) struct RrdTable {
-    keys: BTreeMap<String, Figures>,
+    keys: BTreeMap<String, Record>,
     swept: Option<Instant>,
 }
 
 /// Validates metrics and strips the zero byte that clients of pmxcfs send with them.
-pub(super) fn check(key: &str, mut figures: Bytes) -> Result<Bytes, StatusError> {
-    if figures.last() == Some(&0) {
-        figures.truncate(figures.len() - 1);
+pub(super) fn check(key: &str, mut metrics: Bytes) -> Result<Bytes, StatusError> {
+    if metrics.last() == Some(&0) {
+        metrics.truncate(metrics.len() - 1);
     }
-    if figures.len() > RRD_VALUE_MAX {
-        return Err(StatusError::FiguresTooLarge { key: key.to_owned(), size: figures.len() });
+    if metrics.len() > RRD_VALUE_MAX {
+        return Err(StatusError::MetricsTooLarge { key: key.to_owned(), size: metrics.len() });
     }
-    match std::str::from_utf8(&figures) {
-        Ok(text) if !text.contains(char::is_control) => Ok(figures),
-        _ => Err(StatusError::FiguresInvalid { key: key.to_owned() }),
+    match std::str::from_utf8(&metrics) {
+        Ok(text) if !text.contains(char::is_control) => Ok(metrics),
+        _ => Err(StatusError::MetricsInvalid { key: key.to_owned() }),
     }
 }
 
@@ -52,33 +52,33 @@ impl RrdTable {
         if text.is_empty() {
             self.keys.remove(key);
         } else if let Some(known) = self.keys.get_mut(key) {
-            *known = Figures { came: now, text };
+            *known = Record { received: now, text };
         } else if self.keys.len() < KEYS_MAX {
-            self.keys.insert(key.to_owned(), Figures { came: now, text });
+            self.keys.insert(key.to_owned(), Record { received: now, text });
         }
     }
 
     fn sweep(&mut self, now: Instant) {
         if self.swept.is_none_or(|swept| now.saturating_duration_since(swept) >= SWEEP) {
-            self.keys.retain(|_, figures| figures.is_live(now));
+            self.keys.retain(|_, record| record.is_live(now));
             self.swept = Some(now);
         }
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Bytes> {
-        self.keys.get(key).map(|figures| &figures.text)
+        self.keys.get(key).map(|record| &record.text)
     }
 
     /// The live ones, by key.
     pub(super) fn live(&self, now: Instant) -> impl Iterator<Item = (&str, &Bytes)> {
-        let live = self.keys.iter().filter(move |(_, figures)| figures.is_live(now));
-        live.map(|(key, figures)| (key.as_str(), &figures.text))
+        let live = self.keys.iter().filter(move |(_, record)| record.is_live(now));
+        live.map(|(key, record)| (key.as_str(), &record.text))
     }
 }
 
-impl Figures {
+impl Record {
     fn is_live(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.came) < RRD_LIFETIME
+        now.saturating_duration_since(self.received) < RRD_LIFETIME
     }
 }
 
@@ -109,10 +109,10 @@ mod tests {
     #[test]
     fn metrics_are_one_line_with_or_without_a_zero_byte() {
         assert_eq!(check("k", Bytes::from_static(b"1:U\0")), Ok(Bytes::from_static(b"1:U")));
-        let invalid = Err(StatusError::FiguresInvalid { key: "k".into() });
+        let invalid = Err(StatusError::MetricsInvalid { key: "k".into() });
         assert_eq!(check("k", Bytes::from_static(b"1\n2")), invalid);
         assert_eq!(check("k", Bytes::from_static(b"1\0\0")), invalid);
         let long = Bytes::from(vec![b'1'; RRD_VALUE_MAX + 1]);
-        assert!(matches!(check("k", long), Err(StatusError::FiguresTooLarge { size: 4095, .. })));
+        assert!(matches!(check("k", long), Err(StatusError::MetricsTooLarge { size: 4095, .. })));
     }
 }

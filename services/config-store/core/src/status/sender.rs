@@ -70,7 +70,7 @@ pub(super) struct Sender {
     resync: Resync,
     snapshot: u64,
     values: PendingKeys,
-    figures: PendingKeys,
+    metrics: PendingKeys,
     entries: VecDeque<LogEntry>,
     entry_bytes: usize,
     /// Cursor of the full log transfer: the last entry that was sent.
@@ -89,7 +89,7 @@ impl Sender {
             resync: Resync::Done,
             snapshot: 0,
             values: PendingKeys::default(),
-            figures: PendingKeys::default(),
+            metrics: PendingKeys::default(),
             entries: VecDeque::new(),
             entry_bytes: 0,
             log: None,
@@ -103,9 +103,9 @@ impl Sender {
     }
 
     /// Queues updated metrics. Outside the group they are not queued, because they would be stale after a rejoin.
-    pub(super) fn figures(&mut self, key: &str) {
+    pub(super) fn metrics(&mut self, key: &str) {
         if self.is_member {
-            self.figures.insert(key);
+            self.metrics.insert(key);
         }
     }
 
@@ -137,7 +137,7 @@ impl Sender {
         (self.open, self.is_member) = (false, false);
         self.entries.clear();
         self.entry_bytes = 0;
-        self.figures.keys.clear();
+        self.metrics.keys.clear();
         (self.log, self.log_sent) = (None, false);
     }
 
@@ -163,18 +163,18 @@ impl Sender {
     }
 
     /// The next message, if there is one and room for it.
-    pub(super) fn next(&mut self, own: &Values, figures: &RrdTable, log: &ClusterLog) -> Option<Bytes> {
+    pub(super) fn next(&mut self, own: &Values, metrics: &RrdTable, log: &ClusterLog) -> Option<Bytes> {
         if !self.open || !self.window.has_room() {
             return None;
         }
-        let message = self.message(own, figures, log)?;
+        let message = self.message(own, metrics, log)?;
         self.serial += 1;
         let bytes = SignedStatus { incarnation: self.incarnation, serial: self.serial, message }.encode();
         self.window.sent(self.serial, bytes.len());
         Some(bytes)
     }
 
-    fn message(&mut self, own: &Values, figures: &RrdTable, log: &ClusterLog) -> Option<StatusMessage> {
+    fn message(&mut self, own: &Values, metrics: &RrdTable, log: &ClusterLog) -> Option<StatusMessage> {
         if self.resync == Resync::Due {
             self.resync = Resync::Begun;
             self.snapshot += 1;
@@ -196,8 +196,8 @@ impl Sender {
         if !entries.is_empty() {
             return Some(StatusMessage::LogState(entries));
         }
-        let items = self.new_figures(figures);
-        (!items.is_empty()).then_some(StatusMessage::Figures(items))
+        let items = self.new_metrics(metrics);
+        (!items.is_empty()).then_some(StatusMessage::Metrics(items))
     }
 
     fn new_entries(&mut self) -> Vec<LogEntry> {
@@ -241,13 +241,13 @@ impl Sender {
         piece
     }
 
-    fn new_figures(&mut self, figures: &RrdTable) -> Vec<(String, Bytes)> {
+    fn new_metrics(&mut self, metrics: &RrdTable) -> Vec<(String, Bytes)> {
         let mut piece = Vec::new();
         let mut bytes = 0;
         while bytes < PIECE
-            && let Some(key) = self.figures.take()
+            && let Some(key) = self.metrics.take()
         {
-            let text = figures.get(&key).cloned().unwrap_or_default();
+            let text = metrics.get(&key).cloned().unwrap_or_default();
             bytes += key.len() + text.len() + 6;
             piece.push((key, text));
         }

@@ -1,51 +1,51 @@
-//! Why an operation was refused: the same answer on every replica.
+//! Operation errors. They are deterministic: every replica returns the same one.
 
 use super::LimitsError;
 use crate::path::ConfigPath;
 
-/// Why an operation was refused. The tree is untouched.
+/// The reason an operation was rejected. The tree is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OperationError {
-    /// A path, or a directory on the way to it, does not exist. (`ENOENT`)
+    /// A path or one of its ancestors does not exist. (`ENOENT`)
     #[error("'{path}' does not exist")]
     NotFound {
-        /// What is missing.
+        /// The missing path.
         path: ConfigPath,
     },
-    /// The name is taken. (`EEXIST`)
+    /// The path already exists. (`EEXIST`)
     #[error("'{path}' already exists")]
     AlreadyExists {
-        /// The name.
+        /// The existing path.
         path: ConfigPath,
     },
-    /// A file stands where a directory is needed. (`ENOTDIR`)
+    /// Expected a directory, found a file. (`ENOTDIR`)
     #[error("'{path}' is not a directory")]
     NotADirectory {
         /// The file.
         path: ConfigPath,
     },
-    /// A directory stands where a file is needed. (`EISDIR`)
+    /// Expected a file, found a directory. (`EISDIR`)
     #[error("'{path}' is a directory")]
     IsADirectory {
         /// The directory.
         path: ConfigPath,
     },
-    /// The directory has entries: it can be neither removed, renamed nor replaced. (`ENOTEMPTY`)
+    /// A non-empty directory cannot be removed, renamed or replaced. (`ENOTEMPTY`)
     #[error("the directory '{path}' is not empty")]
     NotEmpty {
         /// The directory.
         path: ConfigPath,
     },
-    /// A directory was to be moved below itself. (`EINVAL`)
+    /// A directory cannot be moved into its own subtree. (`EINVAL`)
     #[error("cannot move the directory '{path}' into itself")]
     IntoItself {
         /// The directory.
         path: ConfigPath,
     },
-    /// The root directory cannot be changed itself. (`EACCES`)
+    /// The root directory cannot be modified. (`EACCES`)
     #[error("the root directory cannot be changed")]
     IsRoot,
-    /// The entry is not what the caller expected it to be. Read it again, then retry. (`ABORTED`)
+    /// The caller's precondition failed. Read the entry again, then retry. (`ABORTED`)
     #[error("'{path}' changed since it was read: it is at version {version}; read it again")]
     Changed {
         /// The entry.
@@ -53,42 +53,42 @@ pub enum OperationError {
         /// The version of its last change.
         version: u64,
     },
-    /// The file would be larger than the limit. (`EFBIG`)
+    /// The file would exceed the size limit. (`EFBIG`)
     #[error("the file '{path}' would have {size} bytes, at most {max} are allowed")]
     FileTooLarge {
         /// The file.
         path: ConfigPath,
         /// Its size after the operation.
         size: usize,
-        /// What it may have.
+        /// The limit in bytes.
         max: usize,
     },
-    /// All files together would be larger than the limit. (`ENOSPC`)
+    /// The total size of all files would exceed the limit. (`ENOSPC`)
     #[error("the config store would hold {size} bytes, at most {max} are allowed")]
     TreeFull {
-        /// Their size after the operation.
+        /// The total size after the operation.
         size: usize,
-        /// What they may have.
+        /// The limit in bytes.
         max: usize,
     },
-    /// There are as many entries as there may be. (`ENOSPC`)
+    /// The entry limit is reached. (`ENOSPC`)
     #[error("the config store has reached its limit of {max} entries")]
     TooManyEntries {
-        /// How many there may be.
+        /// The maximum number of entries.
         max: usize,
     },
-    /// What was to become `limits.cfg` makes no sense. (`EPERM`)
+    /// The new content of `limits.cfg` is invalid. (`EPERM`)
     #[error("invalid limits.cfg")]
     Limits(#[source] LimitsError),
     /// The VMID belongs to another guest. (`EEXIST`)
     #[error("VMID {vmid} is in use by '{path}'")]
     GuestExists {
-        /// The number.
+        /// The VMID.
         vmid: u32,
-        /// The configuration that has it.
+        /// The configuration that uses it.
         path: ConfigPath,
     },
-    /// A lock directory was to be refreshed by another node than its holder, made older, or renamed.
+    /// Only its holder may refresh a lock directory; its mtime cannot decrease, and it cannot be renamed.
     /// (`EACCES`)
     #[error("the lock '{path}' is held by node {holder} since {mtime}")]
     LockHeld {
@@ -96,24 +96,24 @@ pub enum OperationError {
         path: ConfigPath,
         /// Node id of the holder; 0 stand-alone.
         holder: u32,
-        /// When the holder took or refreshed it, by its clock in whole UTC seconds.
+        /// When the holder acquired or refreshed it, by the holder's clock in whole UTC seconds.
         mtime: u32,
     },
-    /// An operation of a transaction was refused, and with it the whole transaction.
+    /// One operation was rejected, which aborts the whole transaction.
     #[error("operation {index} of the transaction, on '{path}', was rejected")]
     InTransaction {
-        /// Which one, from 0.
+        /// Zero-based index of the operation.
         index: usize,
         /// Its path.
         path: ConfigPath,
-        /// Why.
+        /// The operation's error.
         #[source]
         source: Box<OperationError>,
     },
 }
 
 impl OperationError {
-    /// Why the operation itself was refused: what is inside of [`OperationError::InTransaction`].
+    /// The underlying error, unwrapped from [`OperationError::InTransaction`].
     #[must_use]
     pub fn cause(&self) -> &Self {
         match self {

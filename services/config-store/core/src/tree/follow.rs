@@ -1,35 +1,35 @@
-//! Following another tree step by step: what a reader's copy of the tree does.
+//! Replays the steps of another tree, to keep a reader's copy up to date.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{Replacement, Tree};
 use crate::entry::{Entry, ROOT};
 
-/// Where an entry hangs.
+/// The location of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
     /// Inode of the directory.
     pub parent: u64,
-    /// Its name there.
+    /// The entry's name in that directory.
     pub name: Arc<str>,
 }
 
-/// What a step did to one entry.
+/// The effect of a step on one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Touch {
     /// The entry.
     pub inode: u64,
-    /// Where it was; `None` if it is new.
+    /// The old location; `None` if the entry was created.
     pub before: Option<Place>,
-    /// Where it is; `None` if it is gone.
+    /// The new location; `None` if the entry was deleted.
     pub after: Option<Place>,
-    /// Whether the bytes of the file are others than before.
+    /// Whether the file's content changed.
     pub content: bool,
 }
 
 impl Tree {
-    /// Takes a step that another tree took: its entries replace those of this tree. Nothing is checked; whoever took
-    /// the step has done that.
+    /// Applies a step of another tree, whose entries replace those of this tree. The source tree has already
+    /// validated the step.
     pub fn follow(&mut self, mut step: Replacement) -> Vec<Touch> {
         if let Some(touch) = self.touch_in_place(&step)
             && let Some(entry) = step.entries.pop()
@@ -41,7 +41,7 @@ impl Tree {
         let new: BTreeSet<u64> = step.entries.iter().map(Entry::inode).collect();
         let gone = step.removed.into_iter().filter(|inode| !new.contains(inode));
         let gone: Vec<Entry> = gone.filter_map(|inode| self.remove_entry(inode)).collect();
-        // All old places are left before any new one is taken: two entries may have swapped names.
+        // Unlink all entries before linking any: two entries may have swapped names.
         let old: Vec<Option<Entry>> = new.iter().map(|inode| self.remove_leaf(*inode)).collect();
         let mut entries = step.entries;
         entries.sort_unstable_by_key(Entry::inode);
@@ -59,8 +59,8 @@ impl Tree {
             content: true,
         });
         let touches = removed.chain(changed).collect();
-        // A directory that came with its entries may have a higher number than they: guests are known by their path,
-        // so they are registered when all of it is there.
+        // A new directory may have a higher inode than its children. Guests are identified by path,
+        // so they are registered after all entries are linked.
         let inodes: Vec<u64> = entries.iter().map(Entry::inode).collect();
         entries.into_iter().for_each(|entry| self.insert_entry(entry));
         for inode in inodes {
@@ -72,7 +72,7 @@ impl Tree {
         touches
     }
 
-    /// What a step does if it is the usual one: a single entry changes and stays where it is.
+    /// Fast path for the common step, which updates a single entry in place.
     fn touch_in_place(&self, step: &Replacement) -> Option<Touch> {
         let ([new], []) = (step.entries.as_slice(), step.removed.as_slice()) else { return None };
         let old = self.entry(new.inode())?;
@@ -88,7 +88,7 @@ impl Tree {
         Some(entry)
     }
 
-    /// Takes an entry out and leaves its list of children alone.
+    /// Unlinks an entry, but keeps its list of children.
     fn remove_leaf(&mut self, inode: u64) -> Option<Entry> {
         (inode != ROOT && self.entries.contains_key(&inode)).then(|| self.take(inode))
     }

@@ -1,12 +1,12 @@
 //! The memdb: the whole tree in memory, with the rules of inode, version, writer and mtime.
 //!
-//! - One version for the tree, one more with every successful operation; an empty tree has version 1.
-//! - A new entry's inode is the version that made it.
-//! - A refused operation changes nothing.
+//! - The tree has one version, which every successful operation increments; an empty tree has version 1.
+//! - A new entry's inode is the version that created it.
+//! - A rejected operation changes nothing.
 //!
-//! An operation is checked first (`check.rs`: all rules, no change) and then performed (`perform.rs`:
-//! no rule, cannot fail), so every replica refuses or performs the same. Of a transaction each operation is checked
-//! on what the ones before it made; a refusal takes those back (`transact.rs`). Operations and VMID
+//! An operation is first validated (`check.rs`, read-only) and then applied (`perform.rs`, infallible), so every
+//! replica reaches the same result. Each operation of a transaction is validated against the result of the
+//! preceding ones; a rejection rolls those back (`transact.rs`). Operations and VMID
 //! uniqueness follow pmxcfs.
 
 mod check;
@@ -43,7 +43,7 @@ pub const EMPTY_VERSION: u64 = 1;
 const _: () = assert!(FILE_CEILING == crate::transaction::TRANSACTION_BYTES_MAX);
 /// The directory whose subdirectories are locks.
 pub const LOCK_DIRECTORY: &str = "priv/lock";
-/// Where the tree has the configuration of the cluster.
+/// Path of the cluster configuration in the tree.
 pub const COROSYNC_CONF: &str = "corosync.conf";
 
 /// Version, writer and mtime of the last operation.
@@ -51,7 +51,7 @@ pub const COROSYNC_CONF: &str = "corosync.conf";
 pub struct Root {
     /// The tree's version.
     pub version: u64,
-    /// Node id of who changed the tree last; 0 stand-alone.
+    /// Node id of the last writer; 0 stand-alone.
     pub writer: u32,
     /// The writer's clock at that time, whole UTC seconds.
     pub mtime: u32,
@@ -101,28 +101,28 @@ impl Tree {
         self.root.version
     }
 
-    /// How many entries there are, the root not counted.
+    /// The number of entries, excluding the root.
     #[must_use]
     pub fn entry_count(&self) -> usize {
         self.entries.len()
     }
 
-    /// How many bytes all files hold together.
+    /// The total size of all files in bytes.
     #[must_use]
     pub fn byte_count(&self) -> usize {
         self.bytes
     }
 
-    /// How much it may hold.
+    /// The active limits.
     #[must_use]
     pub fn limits(&self) -> Limits {
         let file = self.child(ROOT, LIMITS_PATH);
-        // None that makes no sense gets into the tree.
+        // Validation keeps an invalid `limits.cfg` out of the tree.
         file.and_then(|file| Limits::parse(file.content()).ok()).unwrap_or_default()
     }
 
-    /// How many bytes the file at this path may have. One that is above the limit may stay as large as it is, and
-    /// `limits.cfg` has a limit of its own, so that too low a one can be mended.
+    /// The maximum size of the file at this path in bytes. A file that already exceeds the limit may keep its size.
+    /// `limits.cfg` has its own limit, so that a limit that is too low can be corrected.
     #[must_use]
     pub fn file_max(&self, path: &ConfigPath) -> usize {
         if path.as_str() == LIMITS_PATH {
@@ -165,7 +165,7 @@ impl Tree {
     ///
     /// # Errors
     /// [`OperationError::NotFound`] or [`OperationError::NotADirectory`], with the part that is missing
-    /// or no directory.
+    /// or not a directory.
     pub fn resolve(&self, path: &ConfigPath) -> Result<u64, OperationError> {
         let mut inode = ROOT;
         let first = |count: usize| -> ConfigPath {
@@ -195,13 +195,13 @@ impl Tree {
         names.join("/").parse().ok()
     }
 
-    /// The entries of a directory, by name; none if it is no directory.
+    /// The entries of a directory, sorted by name; empty if the inode is not a directory.
     pub fn children(&self, directory: u64) -> impl Iterator<Item = &Entry> {
         let inodes = self.children.get(&directory).into_iter().flat_map(BTreeMap::values);
         inodes.filter_map(|inode| self.entry(*inode))
     }
 
-    /// The same from a name on, which need not be there.
+    /// The entries of a directory, starting at a name that need not exist.
     pub fn children_from(&self, directory: u64, first: &str) -> impl Iterator<Item = &Entry> {
         let from = (Bound::Included(first), Bound::Unbounded);
         let names = self.children.get(&directory).map(|names| names.range::<str, _>(from));
@@ -231,7 +231,7 @@ impl Tree {
     }
 }
 
-/// What can be told without the entry's path.
+/// Whether the entry can be a guest configuration, judging by its kind and name alone.
 fn may_be_guest(entry: &Entry) -> bool {
     entry.head().kind == Kind::File && entry.head().name.ends_with(".conf")
 }

@@ -1,4 +1,4 @@
-//! Performing a checked operation: nothing here can fail.
+//! Applies a validated operation. This step is infallible.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,29 +10,29 @@ use crate::{
     log::ChangeKind,
 };
 
-/// Which part of an entry must be stored again.
+/// The part of an entry that must be persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Touched {
     /// Its fields only.
     Head,
     /// Fields and content.
     Content,
-    /// Nothing: it is gone.
+    /// Nothing: the entry was deleted.
     Gone,
 }
 
-/// What a performed operation did.
+/// The effect of an applied operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Effect {
     /// The tree's new version.
     pub version: u64,
     /// The entry that changed.
     pub inode: u64,
-    /// What happened to it.
+    /// The kind of change.
     pub kind: ChangeKind,
-    /// What of it must be stored.
+    /// The part to persist.
     pub touched: Touched,
-    /// The entry that is no more: the deleted one, or the one a rename replaced.
+    /// The removed entry: deleted, or replaced by a rename.
     pub removed: Option<u64>,
 }
 
@@ -90,7 +90,7 @@ impl Tree {
         self.insert_entry(old.with_head(head));
     }
 
-    /// Replaces an entry by one of the same place and kind, so that no index changes.
+    /// Replaces an entry with one of the same location and kind, so that no index changes.
     pub(super) fn alter(&mut self, inode: u64, new: impl FnOnce(&Entry) -> Entry) {
         let entry = Arc::make_mut(self.entries.get_mut(&inode).expect("the caller has looked it up"));
         self.bytes -= entry.content().len();
@@ -117,7 +117,7 @@ impl Tree {
         }
     }
 
-    /// Takes an entry out of all indexes; a directory's own list of children stays.
+    /// Removes an entry from all indexes; a directory keeps its own list of children.
     pub(super) fn take(&mut self, inode: u64) -> Entry {
         if let Some(guest) = self.guest_at(inode)
             && self.guests.get(&guest.vmid) == Some(&inode)
@@ -136,7 +136,7 @@ impl Tree {
         Arc::unwrap_or_clone(entry)
     }
 
-    /// A tree made of entries alone, for loading and for adopting another's state.
+    /// Builds a tree from entries, for loading and for adopting another replica's state.
     pub(super) fn of_entries(root: Root, entries: BTreeMap<u64, Arc<Entry>>) -> Self {
         let mut tree = Self { root, ..Self::new() };
         for entry in entries.values() {
@@ -154,7 +154,7 @@ impl Tree {
 }
 
 impl Effect {
-    /// What must be stored as the entry's content; `None` when the content need not be stored again.
+    /// The content to persist; `None` if the stored content is still valid.
     #[must_use]
     pub fn content(&self, tree: &Tree) -> Option<Bytes> {
         let entry = tree.entry(self.inode)?;

@@ -1,14 +1,14 @@
-//! Taking over entries from elsewhere: from storage, or from the winner of a synchronisation.
+//! Imports entries from storage or from the winner of a synchronisation.
 //!
-//! Unlike an operation this does not step the version; the result is checked as a whole instead, so that
-//! nothing impossible (an orphan, a duplicate name, a duplicate VMID) becomes the tree.
+//! Unlike an operation, this does not increment the version. The result is validated as a whole, which rejects
+//! orphans, duplicate names and duplicate VMIDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Root, Tree};
 use crate::entry::{Entry, ROOT};
 
-/// Entries that are to be put into a tree and removed from it, and the version that results.
+/// Entries to insert and to remove, and the resulting version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replacement {
     /// Version, writer and mtime of the result.
@@ -19,16 +19,16 @@ pub struct Replacement {
     pub removed: Vec<u64>,
 }
 
-/// Why entries do not make a tree.
+/// The reason a set of entries is not a valid tree.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReplaceError {
-    /// An entry's directory does not exist, is a file, or is below the entry itself.
+    /// An entry's parent does not exist, is a file, or is a descendant of the entry.
     #[error("entry {inode} has no parent directory")]
     Orphan {
         /// The entry.
         inode: u64,
     },
-    /// Two entries of one directory have the same name, or an entry claims the root's number.
+    /// Two entries of one directory have the same name, or an entry has the root's inode.
     #[error("entry {inode} has a duplicate name or inode number")]
     Duplicate {
         /// The entry.
@@ -43,7 +43,7 @@ pub enum ReplaceError {
     /// Two configurations have the same VMID.
     #[error("VMID {vmid} has two configurations")]
     DuplicateGuest {
-        /// The number.
+        /// The VMID.
         vmid: u32,
     },
 }
@@ -52,7 +52,7 @@ impl Tree {
     /// This tree with some entries replaced.
     ///
     /// # Errors
-    /// [`ReplaceError`] when the result would be no valid tree.
+    /// [`ReplaceError`] if the result is not a valid tree.
     pub fn replaced(&self, replacement: Replacement) -> Result<Self, ReplaceError> {
         let mut entries = self.entries.clone();
         for inode in &replacement.removed {
@@ -85,7 +85,7 @@ impl Tree {
         self.check_reachable()
     }
 
-    /// Every entry hangs below the root: counts what a walk from the root finds.
+    /// Checks that every entry is reachable from the root, by counting the entries of a traversal.
     fn check_reachable(&self) -> Result<(), ReplaceError> {
         let mut reached = BTreeSet::new();
         let mut directories = vec![ROOT];

@@ -110,7 +110,7 @@ fn reference_index(tree: &Tree) -> Vec<u8> {
 }
 
 #[test]
-fn an_entry_carries_the_originators_clock_and_number() {
+fn an_entry_carries_the_originators_clock_and_node_id() {
     let mut tree = tree(&[mkdir("priv")]);
     let effect = tree.apply(7, 4321, &put("priv/x", b"hello")).unwrap();
     let head = tree.get(&path("priv/x")).unwrap().head();
@@ -121,7 +121,7 @@ fn an_entry_carries_the_originators_clock_and_number() {
 }
 
 #[test]
-fn names_that_exist_or_lead_nowhere_are_refused() {
+fn existing_names_and_missing_parents_are_rejected() {
     let mut tree = tree(&[mkdir("d"), create("f")]);
     for (operation, error) in [
         (create("f"), OperationError::AlreadyExists { path: path("f") }),
@@ -232,7 +232,7 @@ fn a_file_of_exactly_one_mebibyte_is_the_largest() {
 }
 
 #[test]
-fn the_whole_tree_has_a_limit_that_shrinking_never_meets() {
+fn the_total_size_limit_never_rejects_a_shrinking_write() {
     let content = vec![0; FILE_MAX];
     let mut tree = Tree::new();
     for index in 0..128 {
@@ -245,7 +245,7 @@ fn the_whole_tree_has_a_limit_that_shrinking_never_meets() {
 }
 
 #[test]
-fn a_tree_says_itself_how_much_it_may_hold() {
+fn a_tree_reads_its_limits_from_its_own_limits_file() {
     let mut tree = tree(&[put("limits.cfg", b"file: 2M\ntotal: 3M\nentries: 3\n")]);
     tree.apply(1, 1, &put("f", &vec![1; 2 << 20])).unwrap();
     let too_large = OperationError::FileTooLarge { path: path("f"), size: (2 << 20) + 1, max: 2 << 20 };
@@ -314,7 +314,7 @@ fn a_vmid_has_one_configuration_in_the_cluster() {
 }
 
 #[test]
-fn a_guest_moves_between_nodes_and_its_number_follows() {
+fn a_guest_keeps_its_vmid_when_it_moves_between_nodes() {
     let mut tree = guests();
     tree.apply(1, 1, &rename("nodes/a/qemu-server/100.conf", "nodes/b/qemu-server/100.conf")).unwrap();
     let moved = tree.get(&path("nodes/b/qemu-server/100.conf")).unwrap().inode();
@@ -326,7 +326,7 @@ fn a_guest_moves_between_nodes_and_its_number_follows() {
 }
 
 #[test]
-fn replacing_a_guest_config_by_rename_keeps_its_number() {
+fn replacing_a_guest_config_by_rename_keeps_its_vmid() {
     let mut tree = guests();
     tree.apply(1, 1, &put("nodes/a/qemu-server/100.conf.tmp.7", b"name: new")).unwrap();
     tree.apply(1, 1, &rename("nodes/a/qemu-server/100.conf.tmp.7", "nodes/a/qemu-server/100.conf")).unwrap();
@@ -350,7 +350,7 @@ fn only_the_holder_refreshes_a_lock() {
 }
 
 #[test]
-fn entries_that_make_no_tree_are_refused_as_a_whole() {
+fn entries_that_form_an_invalid_tree_are_rejected_as_a_whole() {
     let source = guests();
     let replace = |change: fn(&mut Vec<Entry>)| {
         let mut entries: Vec<Entry> = source.entries().cloned().collect();

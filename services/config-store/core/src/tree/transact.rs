@@ -1,4 +1,4 @@
-//! Operations one by one or as a transaction: what each did, and how all of it is taken back.
+//! Applies single operations and transactions, and records their steps for rollback.
 
 use super::{Effect, OperationError, Quota, Root, Touched, Tree, check::Plan};
 use crate::{
@@ -8,29 +8,29 @@ use crate::{
     path::ConfigPath,
 };
 
-/// One change that was performed, with what it replaced.
+/// An applied change, with the state that it replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// What it did.
+    /// Its effect.
     pub effect: Effect,
-    /// The path of the entry after it; for a deletion the path it had.
+    /// The entry's path after the change; for a deletion, its last path.
     pub path: ConfigPath,
     /// The path before a rename.
     pub from: Option<ConfigPath>,
-    /// The entry before it; `None` if it is new.
+    /// The entry before the change; `None` if it was created.
     pub before: Option<Entry>,
     /// Another entry that a rename replaced.
     pub over: Option<Entry>,
-    /// The entry right after it; `None` if it is gone.
+    /// The entry right after the change; `None` if it was deleted.
     pub after: Option<Entry>,
 }
 
 impl Tree {
-    /// Performs an operation of `origin` at its time `mtime`; each change as the tree's next version. None for a check;
-    /// of a transaction one for each operation that is no check.
+    /// Applies an operation of `origin` with timestamp `mtime`. Each change increments the version and yields one step;
+    /// a check yields none, also within a transaction.
     ///
     /// # Errors
-    /// [`OperationError`] when the operation, or one of a transaction, is refused; the tree is untouched then.
+    /// [`OperationError`] if the operation, or any of a transaction, is rejected; the tree is then unchanged.
     pub fn transact(
         &mut self,
         origin: u32,
@@ -66,13 +66,13 @@ impl Tree {
         Ok(steps)
     }
 
-    /// Whether a single operation would be performed if it came next; of locks it is not told whose they are.
+    /// Dry run: whether a single operation would succeed if it came next. Lock ownership is not considered.
     #[must_use]
     pub fn allows(&self, operation: &Operation) -> bool {
         !matches!(operation, Operation::Transaction(_)) && self.check(Quota::Enforced, 0, operation).is_ok()
     }
 
-    /// Performs an operation; the effect is that of its last change. A check has none but on the root, with the present
+    /// Applies an operation and returns the effect of its last change. For a check, that is the root with the current
     /// version.
     ///
     /// # Errors
@@ -115,7 +115,7 @@ impl Tree {
         Ok(Some(Step { effect, path, from, before, over, after }))
     }
 
-    /// Undoes steps, the last first, so that every directory is there again before what was in it.
+    /// Rolls steps back in reverse order, so that every directory is restored before its children.
     fn roll_back(&mut self, steps: Vec<Step>, root: Root) {
         for step in steps.into_iter().rev() {
             if let Some(after) = step.after {
@@ -172,7 +172,7 @@ mod tests {
         tree
     }
 
-    /// Everything that can be told apart.
+    /// Asserts that all observable state is equal.
     fn same(one: &Tree, other: &Tree) {
         assert_eq!(one.checksum(), other.checksum());
         assert_eq!(one.root(), other.root());

@@ -35,7 +35,7 @@ pub enum Event {
     Transitional,
     Message { from: NodeId, payload: Bytes },
     Hint { from: NodeId, payload: Bytes },
-    Confirmed { ring: RingId, question: u64 },
+    Confirmed { ring: RingId, request: u64 },
 }
 
 /// A ring, its group and its totally ordered events.
@@ -299,7 +299,7 @@ impl World {
                     machine.fetches.push_back((peer, transfer, request))
                 }
                 Output::Store(batch) => machine.storing.push_back(batch),
-                Output::Confirm { question } => machine.confirmations.push_back(question),
+                Output::Confirm { request } => machine.confirmations.push_back(request),
                 _ => {}
             }
         }
@@ -340,11 +340,11 @@ impl World {
         if self.calls != Calls::Held && self.fetch(id) {
             return true;
         }
-        if let Some(question) = self.machines.get_mut(&id).unwrap().confirmations.pop_front() {
+        if let Some(request) = self.machines.get_mut(&id).unwrap().confirmations.pop_front() {
             if let Some(component) = self.component_of(id)
                 && component.group.contains(&id)
             {
-                component.confirmations.push((id, component.order.len(), question));
+                component.confirmations.push((id, component.order.len(), request));
             }
             return true;
         }
@@ -370,7 +370,7 @@ impl World {
         let ring = component.ring;
         let answered =
             component.confirmations.extract_if(.., |(from, after, _)| *from == id && *after <= end);
-        let answers: Vec<_> = answered.map(|(_, _, question)| Event::Confirmed { ring, question }).collect();
+        let answers: Vec<_> = answered.map(|(_, _, request)| Event::Confirmed { ring, request }).collect();
         let any = !events.is_empty() || !answers.is_empty();
         machine.inbox.extend(events);
         machine.inbox.extend(answers);
@@ -393,7 +393,7 @@ impl World {
                     Input::Message { from, payload: self.as_read_by(id, from, payload) }
                 }
                 Event::Hint { from, payload } => Input::Hint { from, payload },
-                Event::Confirmed { ring, question } => Input::Confirmed { ring, question },
+                Event::Confirmed { ring, request } => Input::Confirmed { ring, request },
             };
             self.input(id, input);
         }

@@ -1,8 +1,8 @@
-//! Stores that are no longer used, and the note that a damaged one had to be given up.
+//! Archives of replaced stores, and the lost-store marker.
 //!
-//! Beside the store `tree`: `tree.before-join.TIME` is what a node had before it joined a cluster,
-//! `tree.damaged.TIME` what could not be read any more. The file `tree.forgot` says that this replica lost what it
-//! had and is not in sync yet; it keeps an empty tree from being taken for the beginning of a new cluster.
+//! Next to the store `tree`, `tree.before-join.TIME` is the node's store from before it joined a cluster, and
+//! `tree.damaged.TIME` is an unreadable store. The marker `tree.forgot` records that this replica lost its state
+//! and is not in sync yet; it prevents an empty store from being treated as the start of a new cluster.
 
 use std::{
     io,
@@ -13,13 +13,13 @@ use quorate_daemon::clock;
 
 use crate::error::Error;
 
-/// Stores of each kind that are kept. For those from before a join, the number is Proxmox VE's.
+/// The number of archives to keep of each kind. For those from before a join, it matches Proxmox VE.
 const KEPT_MAX: usize = 10;
 
-/// Why a store is moved away: the middle of its new name.
+/// The reason a store is archived, which becomes part of the archive's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ArchiveReason {
-    /// The cluster's tree takes its place.
+    /// The cluster's store replaces it.
     BeforeJoin,
     /// It cannot be read.
     Damaged,
@@ -38,7 +38,7 @@ impl ArchiveReason {
 ///
 /// # Errors
 /// [`Error::SetAside`].
-pub(crate) fn set_aside(store: &Path, why: ArchiveReason) -> Result<PathBuf, Error> {
+pub(crate) fn archive_store(store: &Path, why: ArchiveReason) -> Result<PathBuf, Error> {
     let name = format!("tree.{}.{}", why.name(), clock::now());
     let names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}.{number}")));
     let backup = names.map(|name| store.with_file_name(name)).find(|path| !path.exists());
@@ -51,7 +51,7 @@ pub(crate) fn set_aside(store: &Path, why: ArchiveReason) -> Result<PathBuf, Err
 /// Removes the oldest stores of a kind. It never removes `newest`, even if the clock went back.
 fn prune(newest: &Path, why: ArchiveReason) {
     // Until the replica is in sync, a damaged store may have writes that no other node has.
-    if why == ArchiveReason::Damaged && is_forgotten(newest) {
+    if why == ArchiveReason::Damaged && is_marked_lost(newest) {
         return;
     }
     if let Err(error) = remove_oldest(newest, why) {
@@ -64,7 +64,7 @@ fn remove_oldest(newest: &Path, why: ArchiveReason) -> io::Result<()> {
     let paths = std::fs::read_dir(directory)?.flatten().map(|entry| entry.path());
     let mut others: Vec<_> = paths
         .filter(|path| path.as_path() != newest)
-        .filter_map(|path| Some((set_aside_at(&path, why)?, path)))
+        .filter_map(|path| Some((archived_at(&path, why)?, path)))
         .collect();
     others.sort();
     for (_, path) in others.iter().rev().skip(KEPT_MAX - 1) {
@@ -74,41 +74,41 @@ fn remove_oldest(newest: &Path, why: ArchiveReason) -> io::Result<()> {
     Ok(())
 }
 
-/// The second, and the number within it, of a store of this kind; `None` for any other name.
-fn set_aside_at(path: &Path, why: ArchiveReason) -> Option<(u64, u64)> {
+/// Parses the timestamp and sequence number from the name of an archive of this kind; `None` for any other name.
+fn archived_at(path: &Path, why: ArchiveReason) -> Option<(u64, u64)> {
     let prefix = format!("tree.{}.", why.name());
     let rest = path.file_name()?.to_str()?.strip_prefix(prefix.as_str())?;
     let (second, number) = rest.split_once('.').unwrap_or((rest, "1"));
     Some((second.parse().ok()?, number.parse().ok()?))
 }
 
-/// Notes that the store is given up, before it is, and makes room for it among the damaged ones.
+/// Writes the lost-store marker and prunes the damaged archives. Must be called before the store is archived.
 ///
 /// # Errors
-/// [`Error::SetAside`] when the note cannot be written.
-pub(crate) fn note_forgotten(store: &Path) -> Result<(), Error> {
+/// [`Error::SetAside`] if the marker cannot be written.
+pub(crate) fn mark_lost(store: &Path) -> Result<(), Error> {
     prune(store, ArchiveReason::Damaged);
-    let path = note(store);
+    let path = marker_path(store);
     let written = std::fs::File::create(&path).and_then(|file| file.sync_all());
     written.map_err(|source| Error::SetAside { path, source })
 }
 
-/// Whether a store was given up and the replica has not been in sync since. True if the note cannot be examined.
-pub(crate) fn is_forgotten(store: &Path) -> bool {
-    note(store).try_exists().unwrap_or(true)
+/// Whether the store was lost and the replica has not been in sync since. True if the marker cannot be examined.
+pub(crate) fn is_marked_lost(store: &Path) -> bool {
+    marker_path(store).try_exists().unwrap_or(true)
 }
 
-/// The replica is in sync, or in no cluster any more.
-pub(crate) fn remembered(store: &Path) {
-    match std::fs::remove_file(note(store)) {
+/// Removes the marker, once the replica is in sync or has left its cluster.
+pub(crate) fn clear_lost_marker(store: &Path) {
+    match std::fs::remove_file(marker_path(store)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, path = %note(store).display(), "cannot remove the lost-store marker");
+            tracing::warn!(%error, path = %marker_path(store).display(), "cannot remove the lost-store marker");
         }
         _ => {}
     }
 }
 
-fn note(store: &Path) -> PathBuf {
+fn marker_path(store: &Path) -> PathBuf {
     store.with_file_name("tree.forgot")
 }
 
@@ -117,34 +117,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trees_set_aside_within_one_second_keep_names_of_their_own() {
+    fn stores_archived_within_one_second_get_unique_names() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let store = dir.path().join("tree");
         let mut backups = std::collections::BTreeSet::new();
         for _ in 0..3 {
             std::fs::create_dir(&store).expect("made");
-            backups.insert(set_aside(&store, ArchiveReason::BeforeJoin).expect("moved"));
+            backups.insert(archive_store(&store, ArchiveReason::BeforeJoin).expect("moved"));
         }
         assert_eq!(backups.len(), 3);
         assert!(backups.iter().all(|path| path.exists()));
     }
 
     #[test]
-    fn what_was_given_up_is_known_until_the_replica_is_in_sync() {
+    fn the_lost_store_marker_persists_until_the_replica_is_in_sync() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let store = dir.path().join("tree");
-        assert!(!is_forgotten(&store));
-        note_forgotten(&store).expect("written");
-        assert!(is_forgotten(&store));
-        remembered(&store);
-        assert!(!is_forgotten(&store));
-        remembered(&store);
-        std::os::unix::fs::symlink(note(&store), note(&store)).expect("a link to itself");
-        assert!(is_forgotten(&store));
+        assert!(!is_marked_lost(&store));
+        mark_lost(&store).expect("written");
+        assert!(is_marked_lost(&store));
+        clear_lost_marker(&store);
+        assert!(!is_marked_lost(&store));
+        clear_lost_marker(&store);
+        std::os::unix::fs::symlink(marker_path(&store), marker_path(&store)).expect("a link to itself");
+        assert!(is_marked_lost(&store));
     }
 
     #[test]
-    fn ten_stores_of_before_a_join_stay_even_if_the_clock_was_set_back() {
+    fn ten_pre_join_archives_are_kept_even_if_the_clock_was_set_back() {
         for first in [5, clock::now() + 1000] {
             let dir = tempfile::tempdir().expect("temporary directory");
             let make = |name: &str| {
@@ -154,14 +154,14 @@ mod tests {
             let old: Vec<PathBuf> =
                 (first..first + 11).map(|second| make(&format!("tree.before-join.{second}"))).collect();
             let others = [make("tree.damaged.1"), make("tree.before-join.1.keep")];
-            let newest = set_aside(&make("tree"), ArchiveReason::BeforeJoin).expect("moved");
+            let newest = archive_store(&make("tree"), ArchiveReason::BeforeJoin).expect("moved");
             assert!(!old[0].exists() && !old[1].exists());
             assert!(newest.exists() && old[2..].iter().chain(&others).all(|path| path.exists()));
         }
     }
 
     #[test]
-    fn ten_damaged_stores_stay_and_none_goes_before_the_replica_is_in_sync() {
+    fn ten_damaged_stores_are_kept_and_none_is_pruned_before_the_replica_is_in_sync() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let make = |name: &str| {
             std::fs::create_dir(dir.path().join(name)).expect("made");
@@ -172,13 +172,13 @@ mod tests {
         let oldest = || old.iter().position(|path| path.exists());
         for _ in 0..3 {
             let store = make("tree");
-            note_forgotten(&store).expect("written");
-            set_aside(&store, ArchiveReason::Damaged).expect("moved");
+            mark_lost(&store).expect("written");
+            archive_store(&store, ArchiveReason::Damaged).expect("moved");
             assert_eq!(oldest(), Some(1));
         }
         let store = make("tree");
-        remembered(&store);
-        let newest = set_aside(&store, ArchiveReason::Damaged).expect("moved");
+        clear_lost_marker(&store);
+        let newest = archive_store(&store, ArchiveReason::Damaged).expect("moved");
         assert_eq!(oldest(), Some(4));
         assert!(newest.exists() && joined.exists());
     }
