@@ -52,7 +52,7 @@ pub(crate) struct ActiveRing {
     fast_agreed: bool,
     failure: Option<Error>,
     seen: BTreeMap<NodeId, Seen>,
-    said_good_bye: BTreeSet<NodeId>,
+    announced_shutdown: BTreeSet<NodeId>,
     installed: Option<SystemTime>,
     /// A new key is loaded. Its use is deferred until this time at most, so that the other members can load it too.
     key_change: Option<Instant>,
@@ -97,7 +97,7 @@ impl ActiveRing {
             fast_agreed: false,
             failure: None,
             seen: BTreeMap::new(),
-            said_good_bye: BTreeSet::new(),
+            announced_shutdown: BTreeSet::new(),
             installed: None,
             key_change: None,
             old_key_until: None,
@@ -161,13 +161,13 @@ impl ActiveRing {
         let Some(until) = self.key_change else { return };
         let status = self.stack.status();
         let version = self.config.config_version;
-        let has_it = |node: &NodeId| {
+        let has_version = |node: &NodeId| {
             *node == self.config.me
                 || status.config_versions.get(node).copied().flatten().is_some_and(|theirs| theirs >= version)
         };
-        let everybody = status.ring.members.iter().all(has_it);
-        if everybody || until <= now {
-            if !everybody {
+        let all_confirmed = status.ring.members.iter().all(has_version);
+        if all_confirmed || until <= now {
+            if !all_confirmed {
                 tracing::warn!(
                     config_version = version,
                     "not every member has confirmed the new key; activating it anyway"
@@ -233,7 +233,7 @@ impl ActiveRing {
         for _ in 0..max {
             let Some((from, datagram)) = self.transport.receive(now) else { break };
             if is_leave(&datagram) {
-                self.said_good_bye.insert(from);
+                self.announced_shutdown.insert(from);
             }
             self.feed(now, Input::Datagram(datagram), clients, publisher);
             // Under load a turn lasts for several rotations, and windows follow their length.
@@ -276,7 +276,7 @@ impl ActiveRing {
                 }
                 Output::Group { client, event } => clients.group_event(client, event),
                 Output::Flow { open } => self.flow_open = open,
-                Output::GroupRefused { client, reason } => clients.refused(client, reason.to_string()),
+                Output::GroupRejected { client, reason } => clients.rejected(client, reason.to_string()),
                 Output::Service { service, event } => clients.service_event(service, event),
                 Output::Killed { by, reason } => {
                     tracing::error!(%by, reason, "another member requested that this node leave");
@@ -341,14 +341,14 @@ impl ActiveRing {
         match change {
             ConfigurationChange::Transitional { ring, members, left } => {
                 for &node in &left {
-                    let left_cleanly = self.said_good_bye.contains(&node);
+                    let left_cleanly = self.announced_shutdown.contains(&node);
                     self.seen.insert(node, Seen { online: false, since: now, left_cleanly });
                 }
                 publisher.publish(ConfigurationEvent::Transitional { ring, members, left });
             }
             ConfigurationChange::Regular { ring, members, joined } => {
                 tracing::info!(%ring, members = ?members.iter().map(|node| node.get()).collect::<Vec<_>>(), "regular configuration");
-                self.said_good_bye.clear();
+                self.announced_shutdown.clear();
                 self.installed = Some(now);
                 for &node in &members {
                     let seen = self.seen.entry(node).or_insert(Seen {

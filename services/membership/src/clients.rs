@@ -88,10 +88,10 @@ impl Clients {
     }
 
     /// Ends the stream of a member whose message was rejected.
-    pub(crate) fn refused(&mut self, client: ClientId, reason: String) {
+    pub(crate) fn rejected(&mut self, client: ClientId, reason: String) {
         if let Some(mut listener) = self.members.remove(&client) {
             listener.flush();
-            end(&listener.events, Error::Refused(reason));
+            end(&listener.events, Error::Rejected(reason));
             self.lost.push(client);
         }
     }

@@ -39,7 +39,7 @@ pub enum ConfigError {
     },
     /// The file is not a valid corosync.conf.
     #[error("{path} is invalid")]
-    Mistakes {
+    Malformed {
         /// The file.
         path: PathBuf,
         /// All errors, each with its line and key.
@@ -164,7 +164,7 @@ impl ConfigError {
     pub fn leaves_votes_unknown(&self) -> bool {
         match self {
             Self::Resolve { .. } => true,
-            Self::Mistakes { source, .. } => source.0.iter().any(ConfError::is_missing_nodelist),
+            Self::Malformed { source, .. } => source.0.iter().any(ConfError::is_missing_nodelist),
             _ => false,
         }
     }
@@ -366,7 +366,7 @@ fn totem_line(text: &str, key: &str) -> u32 {
 
 fn parse(text: &str, local: &NodeConfig, path: PathBuf, root: &Root) -> Result<RingConfig, ConfigError> {
     let conf =
-        ClusterConf::parse(text).map_err(|source| ConfigError::Mistakes { path: path.clone(), source })?;
+        ClusterConf::parse(text).map_err(|source| ConfigError::Malformed { path: path.clone(), source })?;
     let Some(me) = conf.local_node(local.name.as_str(), |address| local.has_address(address)) else {
         let names: Vec<_> = conf.nodes.iter().map(|node| node.name.as_str()).collect();
         return Err(ConfigError::NotListed { path, name: local.name.clone(), known: names.join(", ") });
@@ -627,14 +627,14 @@ mod tests {
     }
 
     #[test]
-    fn fast_detection_is_agreed_to_unless_the_file_says_no() {
+    fn fast_detection_is_offered_unless_disabled() {
         assert!(load(TWO_NODES, "hp1").expect("valid").params.fast_detection);
         let off = TWO_NODES.replace("token: 1000", "quorate_fast_detection: no");
         assert!(!load(&off, "hp1").expect("valid").params.fast_detection);
     }
 
     #[test]
-    fn the_token_rests_during_retransmissions_unless_the_file_says_otherwise() {
+    fn the_token_rests_during_retransmissions_unless_configured_otherwise() {
         assert!(!load(TWO_NODES, "hp1").expect("valid").params.cancel_token_hold_on_retransmit);
         let on = TWO_NODES.replace("token: 1000", "cancel_token_hold_on_retransmit: yes");
         assert!(load(&on, "hp1").expect("valid").params.cancel_token_hold_on_retransmit);
@@ -670,14 +670,14 @@ mod tests {
     }
 
     #[test]
-    fn knet_sends_in_clear_only_if_the_file_says_so() {
+    fn knet_is_unencrypted_only_if_configured_so() {
         let with = |line| load(&TWO_NODES.replace("transport: udpu", line), "hp1");
         assert!(matches!(with(""), Err(ConfigError::ProtectionNotChosen { .. })));
         assert!(with("secauth: off").is_ok() && with("crypto_hash: none").is_ok());
     }
 
     #[test]
-    fn knet_refuses_ids_that_its_packets_cannot_carry() {
+    fn knet_rejects_ids_that_its_packets_cannot_carry() {
         let text = TWO_NODES.replace("udpu", "knet").replace("nodeid: 2", "nodeid: 70000");
         let error = load(&text, "hp1").expect_err("too large");
         assert!(error.to_string().contains("node 'hp2' has nodeid 70000"), "{error}");
@@ -712,7 +712,7 @@ mod tests {
 
     #[test]
     fn votes_are_unknown_without_a_nodelist_and_with_one_that_does_not_resolve() {
-        let unknown = |text: &str| load(text, "hp1").expect_err("a mistake").leaves_votes_unknown();
+        let unknown = |text: &str| load(text, "hp1").expect_err("an invalid config").leaves_votes_unknown();
         assert!(unknown(&TWO_NODES.replace("127.0.0.2", "no-such-host.invalid")));
         let (before, rest) = TWO_NODES.split_once("nodelist {").expect("there is one");
         let (_, after) = rest.split_once("quorum {").expect("there is one");
@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn timers_that_cannot_work_are_refused() {
+    fn timers_that_cannot_work_are_rejected() {
         let error = load(&TWO_NODES.replace("token: 1000", "token: 5"), "hp1").expect_err("too short");
         assert!(matches!(error, ConfigError::Params { .. }), "{error}");
     }

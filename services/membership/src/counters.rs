@@ -1,6 +1,6 @@
 //! The ring's counters under the names that corosync gives them.
 //!
-//! Source: cmap_keys(7), `stats.srp`. What corosync does not count has a name in the same style.
+//! Source: cmap_keys(7), `stats.srp`. Counters that corosync lacks are named in the same style.
 
 use std::collections::BTreeMap;
 

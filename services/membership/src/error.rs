@@ -1,4 +1,4 @@
-//! What can go wrong in membershipd, and the one mapping of it to gRPC.
+//! The errors of membershipd and their mapping to gRPC.
 
 use std::{borrow::Cow, io, net::SocketAddr, path::PathBuf};
 
@@ -11,9 +11,9 @@ pub enum Error {
     /// corosync.conf or node.toml is not usable.
     #[error("configuration is not usable, {state}")]
     Config {
-        /// What holds now.
+        /// The resulting state of the daemon.
         state: &'static str,
-        /// What is wrong, with file, line and key.
+        /// The error, with file, line and key.
         #[source]
         source: crate::config::ConfigError,
     },
@@ -22,9 +22,9 @@ pub enum Error {
     Bind {
         /// Address and port.
         address: SocketAddr,
-        /// What to do about it.
+        /// The suggested remedy.
         way_out: &'static str,
-        /// What the operating system says.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -41,7 +41,7 @@ pub enum Error {
     RingId {
         /// The file.
         path: PathBuf,
-        /// What the operating system says.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -50,7 +50,7 @@ pub enum Error {
     StateDir {
         /// The directory.
         path: PathBuf,
-        /// What the operating system says.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -89,9 +89,9 @@ pub enum Error {
     /// Another engine has attached itself in place of this one.
     #[error("another engine has attached to service {0}")]
     Replaced(u16),
-    /// The ring refused a message.
+    /// The ring rejected a message.
     #[error("the ring rejected the message: {0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl Error {
@@ -114,7 +114,7 @@ impl Error {
             Self::SlowReader(_) => Reason::SlowReader,
             Self::NotAttachable(_) => Reason::ServiceNotAttachable,
             Self::Replaced(_) => Reason::ServiceReplaced,
-            Self::Refused(_) => Reason::RingRefused,
+            Self::Rejected(_) => Reason::RingRefused,
         }
     }
 
@@ -130,7 +130,7 @@ impl Error {
             Self::GroupName(_) | Self::MessageTooLong { .. } | Self::Protocol(_) | Self::NotAttachable(_) => {
                 Code::InvalidArgument
             }
-            Self::SlowReader(_) | Self::Refused(_) => Code::ResourceExhausted,
+            Self::SlowReader(_) | Self::Rejected(_) => Code::ResourceExhausted,
             Self::Replaced(_) => Code::Aborted,
         }
     }
@@ -167,7 +167,7 @@ mod tests {
             Error::SlowReader(9),
             Error::NotAttachable(2),
             Error::Replaced(5),
-            Error::Refused("the queue is full".to_owned()),
+            Error::Rejected("the queue is full".to_owned()),
         ];
         for error in errors {
             let reason = error.reason();

@@ -224,7 +224,7 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
             "membership_link_pongs",
             "Pongs received from a node (knet); growing more slowly than the pings means packet loss in either direction",
             None,
-            |link| link.pings.map(|pings| pings.answered as f64),
+            |link| link.pings.map(|pings| pings.pongs as f64),
         ),
         (
             "membership_link_mtu",

@@ -1,7 +1,7 @@
-//! corosync.conf is read again when a member of the ring asks all nodes to: `corosync-cfgtool -R` on any of them.
+//! Reloads corosync.conf when a ring member requests it: `corosync-cfgtool -R` on any node.
 //!
-//! As in corosync, each node reads its own file. What cannot change while the ring runs is refused as a whole; a file
-//! with mistakes, one that is gone, or one without this node leaves the ring as it is.
+//! As in corosync, each node reads its own file. A change that cannot be applied at runtime is rejected as a whole; a
+//! file that is invalid, missing or does not list this node leaves the ring unchanged.
 //!
 //! Source: corosync-cfgtool(8); corosync `cfg.c`, `message_handler_req_exec_cfg_reload_config`.
 
@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{config::ConfigSource, error::Error, handle::RingHandle};
 
-/// Reads and applies corosync.conf each time a member asks for it, until the daemon stops.
+/// Reads and applies corosync.conf on each reload request, until the daemon stops.
 ///
 /// # Errors
 /// [`Error::Stopped`] if the ring's thread has ended.

@@ -2,7 +2,7 @@
 //!
 //! It holds an upper bound of the sequences in use, which the ring raises ahead of time through a [`RingIdWriter`].
 //! A missing file counts as sequence 0, which the join messages of the other members raise.
-//! A damaged one tells that there were rings: it goes on from the seconds since 1970, far above what rings can have used.
+//! A corrupt file implies earlier rings: the sequence resumes at the Unix time in seconds, far above any used one.
 //! So a broken disk never keeps a node out, and leads to no ring id that was used before.
 //!
 //! This layout, which is corosync's, is format 1. A later format must be a JSON object with a `format_version`.
@@ -35,7 +35,7 @@ impl RingIdFile {
         Self { path: state_dir.join(format!("ringid_{node}")) }
     }
 
-    /// Where it lies.
+    /// The file's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -44,7 +44,7 @@ impl RingIdFile {
     /// The stored sequence; 0 if there is none, the time in seconds if the file is damaged.
     ///
     /// # Errors
-    /// Whatever reading fails with, other than a missing file; a file of a newer release.
+    /// Any read error other than a missing file; a file of a newer release.
     pub fn load(&self) -> io::Result<u64> {
         match fs::read(&self.path) {
             Ok(bytes) => match <[u8; 8]>::try_from(bytes.as_slice()).map(u64::from_le_bytes) {
@@ -64,7 +64,7 @@ impl RingIdFile {
     /// Makes the sequence durable: the file holds the old or the new one, never a part.
     ///
     /// # Errors
-    /// Whatever writing, syncing or renaming fails with; the file then still covers the old sequence.
+    /// Any write, sync or rename error; the file then still covers the old sequence.
     pub fn store(&self, sequence: u64) -> io::Result<()> {
         match atomic_file::write(&self.path, sequence.to_le_bytes()) {
             // A full disk must not cost the node its vote at the next membership change.
@@ -102,7 +102,7 @@ impl RingIdWriter {
     /// Begins to store a sequence.
     ///
     /// # Errors
-    /// The operating system refuses a thread.
+    /// The thread cannot be spawned.
     ///
     /// # Panics
     /// If the result of the previous write has not been taken.
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_stored_is_loaded() {
+    fn a_stored_sequence_is_loaded() {
         let (_dir, file) = file();
         file.store(0x1_0000_0005).expect("writable");
         file.store(0x1_0000_0009).expect("writable");

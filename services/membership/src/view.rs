@@ -88,7 +88,7 @@ pub struct LinkView {
     pub local: SocketAddr,
     /// The remote address.
     pub remote: SocketAddr,
-    /// Whether pings are answered; without pings, whether a packet arrived within the token timeout.
+    /// Whether pongs arrive; without pings, whether a packet arrived within the token timeout.
     pub connected: bool,
     /// Traffic.
     pub counters: LinkCounters,
@@ -118,7 +118,7 @@ pub struct PingView {
     /// Pings sent since the link was configured.
     pub sent: u64,
     /// Pongs received; the rest were lost in either direction, or are in flight.
-    pub answered: u64,
+    pub pongs: u64,
     /// Path MTU in bytes, including the IP header.
     pub mtu: u32,
     /// Payload bytes in a packet of that size.

@@ -23,9 +23,9 @@ const REASON_MAX: usize = 256;
 /// A message of the cfg service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CfgMessage {
-    /// The named node ends itself at once, without a leave message.
+    /// The named node exits immediately, without a leave message.
     KillNode {
-        /// Node id, unchecked: whoever has it obeys.
+        /// Node id, not validated: the node with this id exits.
         node: u32,
         /// Text for the log, at most 255 bytes.
         reason: String,
@@ -34,10 +34,10 @@ pub enum CfgMessage {
     Shutdown,
     /// Every node reads its configuration file again.
     ReloadConfig {
-        /// The node on which someone asked for it.
+        /// The node on which the reload was requested.
         source: u32,
     },
-    /// A step of a change of keys; meant for the sender alone.
+    /// A key rotation phase; applies only to the sender.
     CryptoReconfig {
         /// 1 activate, 2 clean up.
         phase: u32,
@@ -53,7 +53,7 @@ impl CfgMessage {
     /// Decodes function `function`.
     ///
     /// # Errors
-    /// [`MessageError`] when the layout does not hold.
+    /// [`MessageError`] if the message is malformed.
     pub fn from_wire(function: u16, bytes: &[u8]) -> Result<Self, MessageError> {
         Ok(match function {
             FUNCTION_KILLNODE => Self::KillNode { node: read_u32(bytes, 16)?, reason: reason(bytes)? },
@@ -64,7 +64,7 @@ impl CfgMessage {
         })
     }
 
-    /// The message that makes `node` end itself. A long reason is cut.
+    /// Encodes the message that makes `node` exit. A long reason is truncated.
     #[must_use]
     pub fn kill_node(node: NodeId, reason: &str) -> Bytes {
         let mut out = service::message(service::id(CFG, FUNCTION_KILLNODE), 288, 288);
@@ -87,8 +87,8 @@ impl CfgMessage {
     }
 }
 
-/// The next step of this node's change of keys. Every node changes its own; the message tells the sender alone where
-/// in the order it does so. Source: corosync `exec/cfg.c`.
+/// The next phase of this node's key rotation. Each node rotates its own key; the message only fixes the point in the
+/// total order at which the sender does so. Source: corosync `exec/cfg.c`.
 #[must_use]
 pub fn crypto_reconfig(phase: u32) -> Bytes {
     let mut out = service::message(service::id(CFG, FUNCTION_CRYPTO), 24, 24);

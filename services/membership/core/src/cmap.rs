@@ -1,7 +1,7 @@
 //! The only message of corosync's cmap service: the version of the configuration file.
 //!
 //! Announced in every synchronisation and when it changes, so that a node with a stale
-//! corosync.conf is found out. corosync ends itself then; here the driver decides.
+//! corosync.conf is detected. corosync exits in that case; here the driver decides.
 //!
 //! | offset | field |
 //! |---:|---|
@@ -36,7 +36,7 @@ pub enum Reason {
 /// An announcement of the configuration version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConfigVersion {
-    /// Why now.
+    /// The reason for the announcement.
     pub reason: Reason,
     /// `totem.config_version`; `None` when the file has none.
     pub version: Option<u64>,
@@ -61,10 +61,10 @@ impl ConfigVersion {
         out.into()
     }
 
-    /// Finds the version in an announcement. Other keys are passed over.
+    /// Extracts the version from an announcement. Other keys are skipped.
     ///
     /// # Errors
-    /// [`MessageError`] when the layout does not hold.
+    /// [`MessageError`] if the message is malformed.
     pub fn from_wire(bytes: &[u8]) -> Result<Self, MessageError> {
         let byte = |at| u8_at(bytes, at).ok_or(MessageError::Truncated);
         let reason = match byte(16)? {
@@ -99,7 +99,7 @@ fn item(bytes: &[u8]) -> Result<(Option<u64>, usize), MessageError> {
     Ok((version, (ITEM_HEADER + value_length).next_multiple_of(8)))
 }
 
-/// What this node announces and what the others announced.
+/// The config versions announced by this node and by the other members.
 #[derive(Debug)]
 pub struct Cmap {
     own: Option<u64>,
@@ -119,16 +119,16 @@ impl Cmap {
         ConfigVersion { reason, version: self.own }.to_wire()
     }
 
-    /// Takes over a new version. True when it has changed and must be announced.
+    /// Sets a new version. Returns true if it changed and must be announced.
     pub fn set_version(&mut self, config_version: u64) -> bool {
         let own = Some(config_version).filter(|version| *version != 0);
         std::mem::replace(&mut self.own, own) != own
     }
 
-    /// Notes what a node announced.
+    /// Records a node's announcement.
     ///
     /// # Errors
-    /// [`MessageError`] when the message is malformed; nothing is noted then.
+    /// [`MessageError`] if the message is malformed; nothing is recorded then.
     pub fn accept(&mut self, from: NodeId, message: &[u8]) -> Result<(), MessageError> {
         let announced = ConfigVersion::from_wire(message)?;
         self.peers.insert(from, announced.version);
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_travels_and_its_absence_too() {
+    fn a_present_or_absent_version_round_trips() {
         for (version, size) in [(Some(7), 336), (None, 328)] {
             let sent = ConfigVersion { reason: Reason::NewConfigVersion, version };
             assert_eq!(sent.to_wire().len(), size);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_longer_than_the_message_is_refused() {
+    fn a_value_longer_than_the_message_is_rejected() {
         let mut wire = ConfigVersion { reason: Reason::Sync, version: Some(1) }.to_wire().to_vec();
         wire[ITEMS + 279] = 0xff;
         assert!(matches!(ConfigVersion::from_wire(&wire), Err(MessageError::BadField { .. })));

@@ -1,4 +1,4 @@
-//! Feature levels: what all members of a ring can do beyond corosync. A service of our own in the synchronisation.
+//! Feature levels: negotiation of extensions to corosync's protocol, as a Quorate-only sync service.
 //!
 //! In each synchronisation every Quorate node announces its level. When all have passed the barrier of this service,
 //! the ring's level is the lowest that was announced, and 0 if any member announced none, as corosync does: it takes
@@ -52,16 +52,16 @@ const MAGIC: u32 = u32::from_le_bytes(*b"QLVL");
 const LAYOUT: u32 = 1;
 const SIZE: usize = 64;
 
-/// What a node can do and has switched on.
+/// A node's supported level and enabled features.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Offer {
-    /// The highest level that it has.
+    /// The highest supported level.
     pub level: u32,
-    /// The lowest level that it still works with. So far everything works with corosync: 0.
+    /// The lowest compatible level. So far always 0 (corosync).
     pub level_min: u32,
     /// Features that its configuration allows, one bit each.
     pub features: u64,
-    /// Bytes of packets that its sockets hold.
+    /// Socket buffer capacity in bytes.
     pub buffer: u32,
 }
 
@@ -76,12 +76,12 @@ impl Offer {
     }
 }
 
-/// What all members of a ring have in common. By default nothing.
+/// The level and features common to all members of a ring; none by default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Agreed {
     /// The lowest level of any member; 0 if one announced none.
     pub level: u32,
-    /// Features that all have switched on, one bit each.
+    /// Features enabled on all members, one bit each.
     pub features: u64,
     /// The smallest [`Offer::buffer`].
     pub buffer: u32,
@@ -117,12 +117,12 @@ impl Agreed {
     }
 }
 
-/// An announcement as it travels.
+/// The wire form of an announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Announcement {
     /// The ring for which it is meant.
     pub ring: RingId,
-    /// What the sender offers.
+    /// The sender's offer.
     pub offer: Offer,
 }
 
@@ -141,10 +141,10 @@ impl Announcement {
         out.into()
     }
 
-    /// Decodes a message; what follows the known fields is skipped.
+    /// Decodes a message; unknown trailing fields are skipped.
     ///
     /// # Errors
-    /// [`MessageError`] when the layout does not hold.
+    /// [`MessageError`] if the message is malformed.
     pub fn from_wire(bytes: &[u8]) -> Result<Self, MessageError> {
         let expect = |field, at, wanted| match read_u32(bytes, at)? {
             found if found == wanted => Ok(()),
@@ -162,7 +162,7 @@ impl Announcement {
     }
 }
 
-/// What this node offers, and what the members of its ring do.
+/// This node's offer and those of the other ring members.
 #[derive(Debug)]
 pub struct Features {
     /// `None`: this node takes no part, as corosync.
@@ -172,7 +172,7 @@ pub struct Features {
     offers: BTreeMap<NodeId, Offer>,
     /// `None` until all have announced.
     agreed: Option<Agreed>,
-    /// Announcements for another ring, or of a stranger.
+    /// Announcements for another ring, or from a non-member.
     out_of_place: u64,
 }
 
@@ -196,7 +196,7 @@ impl Features {
         self.own.is_some()
     }
 
-    /// A new configuration: nothing is agreed until its synchronisation is complete.
+    /// Resets for a new configuration: nothing is agreed until its synchronisation is complete.
     pub fn start_sync(&mut self, ring: RingId, members: &[NodeId]) {
         self.ring = ring;
         self.members = members.iter().copied().collect();
@@ -204,13 +204,13 @@ impl Features {
         self.agreed = None;
     }
 
-    /// What this node announces for the present ring; `None` if it takes no part.
+    /// This node's announcement for the current ring; `None` if it does not participate.
     #[must_use]
     pub fn announcement(&self) -> Option<Bytes> {
         self.own.map(|offer| Announcement { ring: self.ring, offer }.to_wire())
     }
 
-    /// The node has other parameters. Returns the announcement if that is news.
+    /// Updates this node's parameters. Returns the announcement if its offer changed.
     pub fn set_params(&mut self, params: &Params) -> Option<Bytes> {
         let own = self.own.as_mut()?;
         let offer = Offer::new(own.level, params);
@@ -218,11 +218,11 @@ impl Features {
         (before != offer).then(|| self.announcement()).flatten()
     }
 
-    /// Takes an announcement, in ring order. Returns what is agreed now if that has changed. One for another ring, left
-    /// over from a synchronisation that was given up, and one of a stranger have no effect.
+    /// Handles an announcement, in ring order. Returns the agreed features if they changed. Announcements for another
+    /// ring (left over from an aborted synchronisation) or from a non-member are ignored.
     ///
     /// # Errors
-    /// [`MessageError`] for one that is malformed: it has no effect.
+    /// [`MessageError`] if the announcement is malformed; it has no effect then.
     pub fn accept(
         &mut self,
         from: NodeId,
@@ -243,7 +243,7 @@ impl Features {
         Ok(Some(agreed).filter(|agreed| *agreed != before))
     }
 
-    /// All members have passed the barrier: what they have in common.
+    /// Computes the common features once all members have passed the barrier.
     pub fn activate(&mut self) -> Agreed {
         let common = |a: Agreed, b: Agreed| Agreed {
             level: a.level.min(b.level),
@@ -263,13 +263,13 @@ impl Features {
         agreed
     }
 
-    /// What the members of the present ring have in common; nothing until its synchronisation is complete.
+    /// The features common to the current ring's members; none until its synchronisation is complete.
     #[must_use]
     pub fn agreed(&self) -> Agreed {
         self.agreed.unwrap_or_default()
     }
 
-    /// Announcements for another ring, or of a stranger.
+    /// Announcements for another ring, or from a non-member.
     #[must_use]
     pub fn out_of_place(&self) -> u64 {
         self.out_of_place

@@ -29,7 +29,7 @@ pub const QUORUM: u16 = 3;
 /// votequorum: lives in another process.
 pub const VOTEQUORUM: u16 = 5;
 
-/// Feature levels: ours alone, unknown to corosync, which takes part in its barrier all the same.
+/// Feature levels: Quorate only. corosync does not know the service but still takes part in its barrier.
 pub const FEATURES: u16 = 40;
 
 /// The services of this node that take part in synchronisation, whatever is attached.
@@ -58,12 +58,12 @@ pub enum MessageError {
         /// The id field.
         id: u32,
     },
-    /// A field holds a value that it cannot have.
+    /// A field has an invalid value.
     #[error("field {field} has the invalid value {value}")]
     BadField {
         /// Its name in the layout tables.
         field: &'static str,
-        /// What it holds.
+        /// The invalid value.
         value: u64,
     },
 }
@@ -85,10 +85,10 @@ impl ServiceMessage {
     }
 }
 
-/// Reads id and size. The size lies between [`HEADER`] and the length of the message.
+/// Reads id and size. The size must be between [`HEADER`] and the length of the message.
 ///
 /// # Errors
-/// [`MessageError`] when it does not.
+/// [`MessageError`] if the size is out of range.
 pub(crate) fn header(bytes: &[u8]) -> Result<(u32, usize), MessageError> {
     let id = read_u32(bytes, 0)?;
     let size = read_u32(bytes, 8)? as usize;
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_beyond_the_message_or_below_the_header_is_refused() {
+    fn a_size_beyond_the_message_or_below_the_header_is_rejected() {
         let with_size = |size| ServiceMessage::from_wire(message(id(CPG, 3), 32, size).into());
         assert_eq!(with_size(33), Err(MessageError::Truncated));
         assert_eq!(with_size(8), Err(MessageError::BadField { field: "size", value: 8 }));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_beyond_the_table_is_refused() {
+    fn a_service_beyond_the_table_is_rejected() {
         let read = ServiceMessage::from_wire(message(id(64, 0), 16, 16).into());
         assert_eq!(read, Err(MessageError::ServiceOutOfRange { id: 64 << 16 }));
     }

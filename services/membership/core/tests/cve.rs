@@ -61,7 +61,7 @@ fn patched(packet: &Bytes, at: usize, value: u32) -> Bytes {
 
 /// CVE-2025-30472: a token's list was copied into a fixed array without a look at its length.
 #[test]
-fn cve_2025_30472_a_token_with_more_requests_than_its_limit_is_refused_in_either_endianness() {
+fn cve_2025_30472_a_token_with_more_requests_than_its_limit_is_rejected_in_either_endianness() {
     assert!(message::decode(&token(RTR_MAX)).is_ok());
     assert_eq!(message::decode(&token(RTR_MAX + 1)), Err(Drop::TooLong));
     assert_eq!(message::decode(&patched(&token(1), 53, u32::MAX)), Err(Drop::TooLong));
@@ -72,7 +72,7 @@ fn cve_2025_30472_a_token_with_more_requests_than_its_limit_is_refused_in_either
 
 /// CVE-2026-35091: a commit token that was too short was noticed, and taken all the same.
 #[test]
-fn cve_2026_35091_a_commit_token_cut_anywhere_is_refused() {
+fn cve_2026_35091_a_commit_token_cut_anywhere_is_rejected() {
     let whole = commit_token(3);
     assert!(message::decode(&whole).is_ok());
     for length in 0..whole.len() {
@@ -86,7 +86,7 @@ fn cve_2026_35091_a_commit_token_cut_anywhere_is_refused() {
 
 /// CVE-2026-35092: the two counts of a join were added in 32 bits, and the sum was small.
 #[test]
-fn cve_2026_35092_counts_of_a_join_whose_sum_wraps_are_refused() {
+fn cve_2026_35092_counts_of_a_join_whose_sum_wraps_are_rejected() {
     let (me, lists) = (id(1), vec![id(1), id(2)]);
     let join = message::encode(&Packet::MembJoin(MembJoin {
         nodeid: Some(me),
@@ -105,7 +105,7 @@ fn cve_2026_35092_counts_of_a_join_whose_sum_wraps_are_refused() {
 
 /// CVE-2018-1084: the length of the digest was taken from that of a packet that was shorter.
 #[test]
-fn cve_2018_1084_a_datagram_shorter_than_its_digest_is_refused_before_it_is_looked_at() {
+fn cve_2018_1084_a_datagram_shorter_than_its_digest_is_rejected_before_it_is_looked_at() {
     for cipher in [Cipher::None, Cipher::Aes128, Cipher::Aes192, Cipher::Aes256] {
         for hash in [Hash::Md5, Hash::Sha1, Hash::Sha256, Hash::Sha384, Hash::Sha512] {
             let config = CryptoConfig { cipher, hash, key: vec![7; 256].into() };

@@ -1,5 +1,5 @@
-//! Recorded packets, damaged: bits, lengths, counts at their extremes, sequence numbers near the wrap, moved to the
-//! ring that there is. No sequence of them makes the membership of a node panic, stop or say more than it should.
+//! Mutated captures: flipped bits, extreme lengths and counts, sequence numbers near the wrap, rewritten to the current
+//! ring. No sequence of them makes a node's membership panic, stall or amplify traffic.
 
 #![allow(clippy::unwrap_used)]
 
@@ -18,7 +18,7 @@ use proptest::prelude::*;
 use quorate_types::{NodeId, RingId};
 
 const RECORDED: [&str; 2] = [include_str!("data/packets.txt"), include_str!("data/pg-ring-1.9.txt")];
-/// What one datagram may make a node send: the messages of a token visit, the token, joins.
+/// Limit on the packets sent in response to one datagram: the messages of a token visit, the token, joins.
 const SENDS_MAX: usize = 64;
 
 /// Where the ring id of each type of packet is, and its numbers and counts.

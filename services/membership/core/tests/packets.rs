@@ -55,7 +55,7 @@ fn recorded_packets_are_written_back_to_the_byte() {
 }
 
 #[test]
-fn recorded_packets_say_what_their_comments_say() {
+fn recorded_packets_match_their_comments() {
     let find = |text: &str| {
         let (_, bytes) = recorded().into_iter().find(|(what, _)| what.contains(text)).unwrap();
         message::decode(&bytes).unwrap()
@@ -219,7 +219,7 @@ fn any_packet() -> impl Strategy<Value = Packet> {
 
 proptest! {
     #[test]
-    fn every_packet_survives_the_way_over_the_wire(packet in any_packet()) {
+    fn every_packet_round_trips(packet in any_packet()) {
         let bytes = message::encode(&packet);
 
         prop_assert_eq!(message::decode(&bytes), Ok(packet));

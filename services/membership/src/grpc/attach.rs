@@ -17,7 +17,7 @@ use crate::{
 /// corosync's service id of votequorum: the only engine outside this process.
 const VOTEQUORUM: u16 = 5;
 
-/// Attaches as the first message says, then moves messages both ways until either side ends.
+/// Attaches as the first message requests, then forwards messages both ways until either side closes.
 pub(super) async fn serve(
     ring: RingHandle,
     mut requests: Streaming<AttachServiceRequest>,
@@ -65,9 +65,9 @@ async fn take(
 ) {
     while let Ok(Some(request)) = requests.message().await {
         match request.request {
-            Some(Request::SyncMessages(answer)) => {
-                if let Some(id) = answer.ring {
-                    ring.sync_messages(service, attachment, id.into(), answer.messages).await;
+            Some(Request::SyncMessages(sync_response)) => {
+                if let Some(id) = sync_response.ring {
+                    ring.sync_messages(service, attachment, id.into(), sync_response.messages).await;
                 }
             }
             Some(Request::Multicast(message)) => ring.service_multicast(service, attachment, message).await,

@@ -1,4 +1,4 @@
-//! The gRPC service: checks and converts requests, asks the ring through its handle, converts answers.
+//! The gRPC service: validates and converts requests, calls the ring's handle and converts responses.
 
 mod attach;
 mod convert;
@@ -118,7 +118,7 @@ impl MembershipService for Grpc {
         // Names are resolved, which may take a while.
         let checked = tokio::task::spawn_blocking(move || match source.check(&text) {
             Ok(config) => Transport::check(&config, &present),
-            // Without this node there is no ring to run: no mistake of the file.
+            // Without this node there is no ring to run, but the file is valid.
             Err(ConfigError::NotListed { .. }) => Ok(()),
             Err(source) => Err(Error::Config { state: "nothing was changed", source }),
         });

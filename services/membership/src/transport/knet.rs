@@ -448,7 +448,7 @@ impl Knet {
                         ranges: stats.latency.ranges,
                         jitter: stats.latency.jitter,
                         sent: tx.ping.packets,
-                        answered: rx.pong.packets,
+                        pongs: rx.pong.packets,
                         mtu: status.mtu.unwrap_or(0).into(),
                         data_mtu: status.data_mtu.and_then(|bytes| bytes.try_into().ok()).unwrap_or(0),
                         ups: stats.up_count,

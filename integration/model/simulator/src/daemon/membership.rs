@@ -293,14 +293,14 @@ impl MembershipDaemon {
             Output::SyncCompleted { ring, .. } => self.observe(Event::SyncCompleted(ring)),
             Output::Group { client, event } => self.group_event(client, event),
             Output::Flow { open } => self.flow_open = open,
-            Output::GroupRefused { client, reason } if PROBE_CLIENTS.contains(&client) => {
+            Output::GroupRejected { client, reason } if PROBE_CLIENTS.contains(&client) => {
                 self.note(format!("refused: {reason}"));
             }
-            Output::GroupRefused { client, reason } if self.inboxes.contains_key(&client) => {
+            Output::GroupRejected { client, reason } if self.inboxes.contains_key(&client) => {
                 self.note(format!("refused to clusterd: {reason}"));
                 self.inboxes.remove(&client);
             }
-            Output::GroupRefused { client, reason } => {
+            Output::GroupRejected { client, reason } => {
                 self.note(format!("refused to configd: {reason}"));
                 self.lost.push(client);
             }

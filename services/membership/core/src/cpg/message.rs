@@ -33,7 +33,7 @@ const PARTIAL_HEADER: usize = 200;
 const DOWNLIST_SIZE: usize = 1568;
 const DOWNLIST_NODES_MAX: usize = 384;
 
-/// Largest payload of one mcast; what is larger travels as partial messages of this size.
+/// Largest payload of one mcast; larger ones are sent as partial messages of this size.
 /// Source: corosync `lib/cpg.c`, 1 MiB less 1 KiB.
 pub const MCAST_PAYLOAD_MAX: usize = 1_047_552;
 
@@ -46,13 +46,13 @@ pub enum ChangeReason {
     Leave,
     /// Its node left the membership.
     NodeDown,
-    /// Its node came (back) with it.
+    /// Its node joined or rejoined the membership.
     NodeUp,
     /// It vanished without leaving.
     ProcessDown,
 }
 
-/// Which part of a message cut by the client a partial message is.
+/// The position of a partial message within the message that the client fragmented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     /// Begins a message.
@@ -97,9 +97,9 @@ pub enum CpgMessage {
     },
     /// The nodes that the sender lost, during synchronisation. For the log only.
     Downlist {
-        /// Size of its membership before.
+        /// Size of its previous membership.
         old_members: u32,
-        /// Those of it that are gone.
+        /// The previous members that left.
         left: Vec<u32>,
     },
     /// A part of a message to a group.
@@ -115,7 +115,7 @@ pub enum CpgMessage {
         /// Its bytes.
         payload: Bytes,
     },
-    /// Something without effect.
+    /// A message that is ignored.
     Ignored,
 }
 
@@ -123,7 +123,7 @@ impl CpgMessage {
     /// Decodes function `function`.
     ///
     /// # Errors
-    /// [`MessageError`] when the layout does not hold or the function is unknown.
+    /// [`MessageError`] if the message is malformed or the function is unknown.
     #[inline]
     pub fn from_wire(function: u16, bytes: Bytes) -> Result<Self, MessageError> {
         match function {
@@ -292,7 +292,7 @@ fn downlist(bytes: &[u8]) -> Result<CpgMessage, MessageError> {
     Ok(CpgMessage::Downlist { old_members: read_u32(bytes, 16)?, left })
 }
 
-/// The `length` bytes behind the header. The message is cut down to them: a slice would count one more reference.
+/// The `length` bytes after the header. Trims the message in place: a slice would take another reference.
 #[inline]
 fn payload(length: u32, header: usize, mut message: Bytes) -> Result<Bytes, MessageError> {
     if message.len() < header || message.len() - header < length as usize {
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_travels_with_its_payload() {
+    fn a_message_round_trips_with_its_payload() {
         let header = CpgMessage::mcast_header(&group(), 7, me(), 3);
         let wire = Bytes::from([&header[..], b"abc"].concat());
         let payload = Bytes::from_static(b"abc");
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_travels_with_its_place_in_the_whole() {
+    fn a_part_round_trips_with_its_position() {
         let header = CpgMessage::partial_header(&group(), 7, me(), (Part::Last, 3, 2_000_000));
         let wire = Bytes::from([&header[..], b"abc"].concat());
         let payload = Bytes::from_static(b"abc");
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_travel() {
+    fn lists_round_trip() {
         let processes = vec![(1, group()), (2, GroupName::new([9; 128]).unwrap())];
         let wire = CpgMessage::join_list(&processes);
         assert_eq!(wire.len(), 24 + 2 * 144);

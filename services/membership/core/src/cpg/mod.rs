@@ -48,7 +48,7 @@ pub struct CpgStats {
     pub malformed: u64,
     /// Messages of nodes without a process in the group.
     pub not_member: u64,
-    /// Partial messages that could not be put together.
+    /// Partial messages that could not be reassembled.
     pub partial_dropped: u64,
 }
 
@@ -167,12 +167,12 @@ impl Cpg {
         events.into_iter().map(Event::Membership).collect()
     }
 
-    /// Nodes joined: messages of which parts are still to come are incomplete for them.
+    /// Handles joined nodes, which cannot reassemble the messages already in progress.
     pub fn nodes_joined(&mut self) {
         self.partials.nodes_joined();
     }
 
-    /// Takes a message of this service, in ring order. `spans_change`: nodes joined while it was
+    /// Handles a message of this service, in ring order. `spans_change`: nodes joined while it was
     /// being sent.
     #[inline]
     pub fn accept(&mut self, from: NodeId, message: ServiceMessage, spans_change: bool) -> Option<Event> {

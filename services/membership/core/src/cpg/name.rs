@@ -13,7 +13,7 @@ pub(super) const NAME_FIELD: usize = 136;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupName(Arc<[u8]>);
 
-/// A group name has no bytes or too many.
+/// A group name is empty or too long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid group name: expected 1 to {GROUP_NAME_MAX} bytes, got {length}")]
 pub struct GroupNameError {
@@ -22,7 +22,7 @@ pub struct GroupNameError {
 }
 
 impl GroupName {
-    /// Checks and wraps a name.
+    /// Validates and wraps a name.
     ///
     /// # Errors
     /// [`GroupNameError`] unless it has 1 to [`GROUP_NAME_MAX`] bytes.
@@ -55,7 +55,7 @@ impl GroupName {
     }
 }
 
-/// As text; bytes that are no UTF-8 are replaced.
+/// The name as text; invalid UTF-8 is replaced.
 impl fmt::Display for GroupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         String::from_utf8_lossy(&self.0).fmt(f)

@@ -67,7 +67,7 @@ fn three_nodes() -> Cpg {
 }
 
 #[test]
-fn join_and_leave_are_told_once() {
+fn join_and_leave_are_reported_once() {
     let mut cpg = Cpg::new(node(1));
     let process = member(2, 20);
     let joined = membership("g", &[process], &[(process, ChangeReason::Join)], &[]);
@@ -109,7 +109,7 @@ fn a_node_that_merges_back_is_seen_to_leave_and_to_join_again() {
     start(&mut cpg, &[1, 3], &[1, 2, 3]);
     list(&mut cpg, 2, &[(20, "g")]);
     list(&mut cpg, 3, &[(30, "g")]);
-    // then both changes are told, in this order
+    // then both changes are reported, in this order
     let (one, two, three) = (member(1, 10), member(2, 20), member(3, 30));
     let down = membership("g", &[one, three], &[], &[(two, ChangeReason::NodeDown)]);
     let up = membership("g", &[one, two, three], &[(two, ChangeReason::NodeUp)], &[]);
@@ -172,7 +172,7 @@ fn the_process_step_names_lost_nodes_and_own_processes() {
 }
 
 #[test]
-fn parts_of_a_node_that_left_are_void() {
+fn parts_of_a_node_that_left_are_discarded() {
     let mut cpg = three_nodes();
     let part = |part, payload: &[u8]| {
         let header = CpgMessage::partial_header(&group("g"), 20, node(2), (part, payload.len(), 4));

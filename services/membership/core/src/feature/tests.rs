@@ -27,7 +27,7 @@ fn started() -> Features {
 }
 
 #[test]
-fn an_announcement_travels_and_what_follows_it_is_skipped() {
+fn an_announcement_round_trips_and_trailing_bytes_are_skipped() {
     let sent = Announcement { ring: RING, offer: Offer { level: 7, level_min: 2, features: 5, buffer: 9 } };
     assert_eq!(sent.to_wire().len(), SIZE);
     let longer: Vec<u8> = sent.to_wire().iter().copied().chain([1, 2, 3]).collect();
@@ -92,7 +92,7 @@ fn an_offer_is_announced_again_only_when_it_changes() {
 }
 
 #[test]
-fn malformed_announcements_those_of_another_ring_and_of_strangers_have_no_effect() {
+fn malformed_foreign_ring_and_non_member_announcements_are_ignored() {
     let mut features = started();
     let other =
         Announcement { ring: RingId { rep: 1, seq: 5 }, offer: Offer::new(9, &params(true)) }.to_wire();
@@ -125,7 +125,7 @@ fn a_new_ring_begins_with_nothing() {
     assert_eq!((features.agreed(), features.levels().len()), (Agreed::default(), 0));
 }
 
-/// What a node with the defaults and a buffer of 9000 bytes agrees on with one that announces this.
+/// The features that a node with the defaults and a 9000-byte buffer negotiates with this announcement.
 fn agreed_with(announcement: &[u8]) -> Agreed {
     let mut features = started();
     let own = features.set_params(&Params { socket_buffer: 9000, ..params(true) }).unwrap();

@@ -114,13 +114,13 @@ impl Search {
         self.interface == Some(self.probing)
     }
 
-    /// The probe was answered.
+    /// The probe got a reply.
     pub(super) fn probe_passed(&mut self) -> Step {
         self.passed = self.probing;
         self.next()
     }
 
-    /// The probe was not answered.
+    /// The probe got no reply.
     pub(super) fn probe_failed(&mut self) -> Step {
         self.failed = u32::from(self.probing);
         self.next()
@@ -200,9 +200,9 @@ mod tests {
 
     #[test]
     fn an_invalid_interface_mtu_counts_as_a_failed_probe() {
-        for nonsense in [None, Some(0), Some(535), Some(65_535), Some(1 << 20)] {
+        for invalid_mtu in [None, Some(0), Some(535), Some(65_535), Some(1 << 20)] {
             let mut search = Search::new(536);
-            assert_eq!(search.probe_rejected(nonsense), Step::Probe(33_035), "{nonsense:?}");
+            assert_eq!(search.probe_rejected(invalid_mtu), Step::Probe(33_035), "{invalid_mtu:?}");
         }
     }
 

@@ -321,7 +321,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_packet_survives_the_way_over_the_wire(
+        fn every_packet_round_trips(
             node in 1u16..,
             max_version in any::<u8>(),
             body in body(),

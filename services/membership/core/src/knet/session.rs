@@ -174,7 +174,7 @@ impl Negotiation {
     pub(super) fn update(&mut self, now: Instant, sent_at: Instant, node: u16, offer: Option<Offer>) -> bool {
         let is_same =
             offer.map(|offer| offer.session) == self.session.as_ref().map(|session| *session.keys.id());
-        // The peer's previous process cannot have answered a ping that was sent after its successor had responded.
+        // The peer's previous process cannot have replied to a ping that was sent after its successor had responded.
         if is_same || self.changed_at.is_some_and(|changed| sent_at <= changed) {
             return false;
         }

@@ -267,7 +267,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_window_does_what_the_naive_model_does(
+        fn the_window_matches_the_naive_model(
             start in any::<u16>(),
             steps in prop::collection::vec(prop_oneof![-40i32..40, -5000i32..5000, any::<i32>()], 1..300),
         ) {

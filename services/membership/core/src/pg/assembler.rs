@@ -1,7 +1,7 @@
-//! The receiver: pieces of packets, in ring order, become messages again.
+//! Receive side: reassembles messages from packets, in ring order.
 //!
-//! One buffer per originator and phase, because a message that was cut before a membership change
-//! continues after the synchronisation whose messages come between.
+//! One buffer per originator and phase, because a message fragmented before a membership change continues after the
+//! synchronisation messages.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use quorate_types::NodeId;
 use super::{MESSAGE_MAX, Packet};
 use crate::srp::Phase;
 
-/// What one buffer may hold, in bytes: the largest message and one packet.
+/// Capacity of one buffer in bytes: the largest message plus one packet.
 const BUFFER_MAX: usize = MESSAGE_MAX + 65536;
 
-/// Puts fragments together.
+/// Reassembles fragmented messages.
 #[derive(Debug, Default)]
 pub struct Assembler {
     origins: BTreeMap<NodeId, Origin>,
@@ -24,9 +24,9 @@ pub struct Assembler {
 /// Counters of an assembler.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct AssemblerStats {
-    /// Messages handed up.
+    /// Messages delivered.
     pub messages: u64,
-    /// Packets dropped because their layout did not hold.
+    /// Packets dropped as malformed.
     pub malformed: u64,
     /// Packets that continued a message whose start was not seen: normal after joining.
     pub start_unknown: u64,
@@ -53,7 +53,7 @@ struct Buffer {
     spans_change: bool,
 }
 
-/// A message put together.
+/// A reassembled message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assembled {
     /// The message, group header included.
@@ -63,7 +63,7 @@ pub struct Assembled {
 }
 
 impl Assembler {
-    /// Takes one packet and returns the messages that it completes.
+    /// Processes one packet and returns the messages that it completes.
     ///
     /// Differs: when the first piece continues a message whose start is unknown, corosync drops
     /// the whole packet. Here only that piece is dropped: the complete messages behind it are what
@@ -97,7 +97,7 @@ impl Assembler {
         messages
     }
 
-    /// Nodes joined: what has begun is incomplete for them.
+    /// Handles joined nodes, which cannot reassemble the messages already in progress.
     pub fn nodes_joined(&mut self) {
         for buffer in
             self.origins.values_mut().flat_map(|origin| [&mut origin.normal, &mut origin.transitional])
@@ -106,7 +106,7 @@ impl Assembler {
         }
     }
 
-    /// Forgets what a node that left had begun.
+    /// Discards the partial messages of a node that left.
     pub fn forget(&mut self, node: NodeId) {
         self.origins.remove(&node);
     }

@@ -17,7 +17,7 @@ pub enum Group {
 }
 
 impl Group {
-    /// The header as it travels.
+    /// The encoded header.
     #[must_use]
     pub const fn header(self) -> &'static [u8] {
         match self {
@@ -26,8 +26,7 @@ impl Group {
         }
     }
 
-    /// Splits a message into its group and what follows. `None` when it is malformed or for no
-    /// group known here.
+    /// Splits a message into its group and payload. `None` if it is malformed or the group is unknown.
     #[must_use]
     #[inline]
     pub fn split(mut message: Bytes) -> Option<(Self, Bytes)> {

@@ -2,7 +2,7 @@
 //!
 //! - [`packet`]: one payload of a ring multicast, pieces with their lengths
 //! - [`packer`]: many small messages into one packet, one large message into many
-//! - [`assembler`]: the way back, one buffer per originator and phase
+//! - [`assembler`]: reassembly, one buffer per originator and phase
 //! - [`group`]: the group header at the start of every message
 //!
 //! Source: corosync `totempg.c`.
@@ -17,7 +17,7 @@ pub use group::Group;
 pub use packer::Packer;
 pub use packet::{Packet, PacketError};
 
-/// Largest message, headers included, that receivers put together from fragments, in bytes.
+/// Largest message that receivers reassemble, in bytes, headers included.
 ///
 /// corosync assembles 1 MiB and one packet; larger group messages are cut into partial messages
 /// one layer above.

@@ -1,10 +1,9 @@
-//! The sender: staged messages become packets when the token comes.
+//! Send side: packs staged messages into packets when the token arrives.
 //!
-//! One packer per phase, so that an unfinished fragment of an application message never stands in
-//! the way of synchronisation. Messages wait whole and are cut at the moment of sending, so a
-//! packet is as full as what waits allows.
+//! One packer per phase, so that a partly sent application message never blocks synchronisation. Messages are queued
+//! whole and fragmented at send time, so each packet is as full as the queue allows.
 //!
-//! Differs from corosync, which cuts while it stages; any split is legal for a receiver.
+//! Differs from corosync, which fragments while staging; receivers accept any split.
 
 use std::collections::VecDeque;
 
@@ -13,10 +12,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{Group, packet::PACKET_HEADER, packet::put_header};
 use crate::srp::Guarantee;
 
-/// A message is not begun in less room than this, in bytes: a short piece costs more than it saves.
+/// Minimum free space in bytes for starting a message: a shorter fragment costs more than it saves.
 const FRAGMENT_MIN: usize = 64;
 
-/// Collects messages and cuts them into packets.
+/// Queues messages and packs them into packets.
 #[derive(Debug)]
 pub struct Packer {
     payload_max: usize,
@@ -27,7 +26,7 @@ pub struct Packer {
     sent: usize,
     /// Fragment number of the last packet when the first message is partly sent, else 0.
     continuation: u8,
-    /// The rest of the partly sent message travels alone.
+    /// The rest of the partly sent message gets a packet of its own.
     isolate: bool,
 }
 
@@ -43,9 +42,9 @@ struct Staged {
 /// How much a packet must hold to be worth sending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fill {
-    /// Whatever waits leaves now: the token is here.
+    /// Flush everything queued: this node holds the token.
     Any,
-    /// Only full packets: others still wait in front, so there is time to fill up.
+    /// Only full packets: others are queued ahead, so there is time to fill up.
     Full,
 }
 
@@ -77,26 +76,26 @@ impl Packer {
         self.payload_max = payload_max.min(PACKET_HEADER + 2 + usize::from(u16::MAX));
     }
 
-    /// Adds a message at the end. `head` and `body` travel as one.
+    /// Appends a message consisting of `head` followed by `body`.
     pub fn stage(&mut self, group: Group, head: Bytes, body: Bytes, guarantee: Guarantee) {
         let message = Staged { group, head, body, guarantee };
         self.staged_bytes += message.len();
         self.waiting.push_back(message);
     }
 
-    /// Bytes that wait, group headers included.
+    /// Queued bytes, group headers included.
     #[must_use]
     pub fn staged_bytes(&self) -> usize {
         self.staged_bytes
     }
 
-    /// Whether nothing waits.
+    /// Whether the queue is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// Forgets what waits, except the rest of a message that receivers already have the start of.
+    /// Discards queued messages, except the rest of a partly sent one.
     pub fn clear_unsent(&mut self) {
         self.waiting.truncate(usize::from(self.sent > 0));
         self.staged_bytes = self.waiting.iter().map(Staged::len).sum::<usize>() - self.sent;
@@ -108,14 +107,14 @@ impl Packer {
         self.isolate = self.sent > 0;
     }
 
-    /// Cuts the next packet, with the strongest guarantee that one of its messages asked for.
+    /// Builds the next packet, with the strongest guarantee requested by any of its messages.
     pub fn next_packet(&mut self, fill: Fill) -> Option<(Bytes, Guarantee)> {
         let room = self.payload_max - PACKET_HEADER;
         if self.waiting.is_empty() || (fill == Fill::Full && self.staged_bytes < room) {
             return None;
         }
         let plan = self.plan(room);
-        // As long as it gets: receivers keep slices of it for as long as they need the message.
+        // Allocate the exact size: receivers keep slices of it for as long as they need the message.
         let size = PACKET_HEADER + plan.lengths.iter().map(|length| 2 + length).sum::<usize>();
         let mut out = BytesMut::with_capacity(size);
         let fragmented = if plan.cut { next_fragment(self.continuation) } else { 0 };
@@ -126,7 +125,7 @@ impl Packer {
         Some((out.freeze(), guarantee))
     }
 
-    /// Chooses the pieces of the next packet: their lengths, and whether the last one is cut.
+    /// Chooses the pieces of the next packet: their lengths, and whether the last one is fragmented.
     fn plan(&self, mut room: usize) -> Plan {
         let mut plan = Plan { lengths: Vec::new(), cut: false };
         let mut sent = self.sent;
@@ -184,9 +183,9 @@ impl Staged {
         self.blocks().iter().map(|block| block.len()).sum()
     }
 
-    /// A message of a service itself, not of a client: a join or leave of a process, votes. It is never
-    /// cut if it fits into a packet: nodes that join between two fragments could not assemble it, and would
-    /// never learn what the others know.
+    /// A service's control message (process join or leave, votes), as opposed to a client's. It is never fragmented if
+    /// it fits into a packet: nodes that join between two fragments could not reassemble it, and their state would
+    /// diverge.
     fn is_control(&self) -> bool {
         self.body.is_empty()
     }
@@ -237,7 +236,7 @@ mod tests {
         // then each has a packet of its own
         assert_eq!((lengths(&first), first.fragmented), (vec![1205], 0));
         assert_eq!((lengths(&second), second.continuation), (vec![305], 0));
-        // and one that is larger than a packet is cut all the same
+        // and one that is larger than a packet is still fragmented
         packer.stage(Group::Service, vec![1; 1568].into(), Bytes::new(), Guarantee::Agreed);
         assert_eq!(next(&mut packer).fragmented, 1);
     }

@@ -28,7 +28,7 @@ pub struct Packet {
     pub pieces: Vec<Bytes>,
 }
 
-/// Why a payload is no totempg packet. The packet is dropped and counted.
+/// Decoding error of a totempg packet. The packet is dropped and counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PacketError {
     /// Shorter than its header and table of lengths.
@@ -50,7 +50,7 @@ pub enum PacketError {
         /// Size of the packet.
         actual: usize,
     },
-    /// It has no piece at all.
+    /// The packet has no pieces.
     #[error("the packet has no fragments")]
     Empty,
 }
@@ -59,7 +59,7 @@ impl Packet {
     /// Decodes the payload of a ring multicast.
     ///
     /// # Errors
-    /// [`PacketError`] when the layout does not hold; nothing of the packet may be used then.
+    /// [`PacketError`] if the packet is malformed; no part of it may be used then.
     pub fn from_wire(payload: &Bytes) -> Result<Self, PacketError> {
         let (version, kind) = (field16(payload, 0)?, field16(payload, 2)?);
         if version != 0 || kind != 0 {
@@ -86,7 +86,7 @@ impl Packet {
         Ok(Self { fragmented: flag(4)?, continuation: flag(5)?, pieces })
     }
 
-    /// Encodes it.
+    /// Encodes the packet.
     ///
     /// # Panics
     /// When a piece is longer than 65,535 bytes or there are more pieces than that: the packer's
@@ -130,20 +130,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_that_do_not_add_up_are_refused() {
+    fn lengths_that_do_not_add_up_are_rejected() {
         // given a packet with two pieces
         let packet =
             Packet { fragmented: 0, continuation: 0, pieces: vec![Bytes::from_static(b"ab"), Bytes::new()] };
         let mut wire = packet.to_wire().to_vec();
         // when one byte follows the last piece
         wire.push(0);
-        // then it is refused
-        let refused = Packet::from_wire(&wire.into());
-        assert_eq!(refused, Err(PacketError::Lengths { expected: 14, actual: 15 }));
+        // then it is rejected
+        let rejected = Packet::from_wire(&wire.into());
+        assert_eq!(rejected, Err(PacketError::Lengths { expected: 14, actual: 15 }));
     }
 
     #[test]
-    fn a_packet_without_pieces_or_of_another_version_is_refused() {
+    fn a_packet_without_pieces_or_of_another_version_is_rejected() {
         assert_eq!(Packet::from_wire(&Bytes::from_static(&[0; 8])), Err(PacketError::Empty));
         let other = Packet::from_wire(&Bytes::from_static(&[1, 0, 0, 0, 0, 0, 1, 0, 0, 0]));
         assert_eq!(other, Err(PacketError::UnknownKind { version: 1, kind: 0 }));
@@ -157,7 +157,7 @@ mod tests {
         }
 
         #[test]
-        fn what_decodes_encodes_to_the_same_bytes(
+        fn a_decoded_packet_encodes_to_the_same_bytes(
             flags in any::<(u8, u8)>(),
             pieces in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..40), 1..9),
         ) {

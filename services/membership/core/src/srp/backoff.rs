@@ -38,11 +38,11 @@ struct Failure {
     step: usize,
     /// The end of that delay.
     until: Instant,
-    standing: Standing,
+    state: QuarantineState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum QuarantineState {
     /// It may return when the delay has ended.
     Waiting,
     /// Quarantined, and its probes are bad or missing.
@@ -67,25 +67,28 @@ impl Ring {
     pub(super) fn count_failures(&mut self) {
         let (now, may_quarantine) = (self.now(), self.may_quarantine());
         if self.members.len() * 2 <= self.params.nodes && !may_quarantine {
-            // A minority has no work to protect, and cannot tell whose fault it is.
+            // A minority has no work to protect, and cannot determine which node is faulty.
             return self.backoff.nodes.clear();
         }
         self.backoff.nodes.retain(|node, failure| {
             if !may_quarantine || self.members.contains(node) {
-                failure.standing = Standing::Waiting;
+                failure.state = QuarantineState::Waiting;
             }
-            failure.standing != Standing::Waiting || now < failure.until + FORGET_AFTER
+            failure.state != QuarantineState::Waiting || now < failure.until + FORGET_AFTER
         });
         for &node in self.proc_list.difference(&self.members) {
             let last = self.backoff.nodes.get(&node);
             // Another node proposed it while it was still quarantined, so it had no chance to fail again.
-            if last.is_some_and(|last| last.standing != Standing::Waiting) && self.supports_probes(node) {
+            if last.is_some_and(|last| last.state != QuarantineState::Waiting) && self.supports_probes(node) {
                 continue;
             }
             let step = last.map_or(0, |last| (last.step + 1).min(DELAYS.len() - 1));
-            let standing =
-                if may_quarantine && self.supports_probes(node) { Standing::Sick } else { Standing::Waiting };
-            self.backoff.nodes.insert(node, Failure { step, until: now + DELAYS[step], standing });
+            let state = if may_quarantine && self.supports_probes(node) {
+                QuarantineState::Sick
+            } else {
+                QuarantineState::Waiting
+            };
+            self.backoff.nodes.insert(node, Failure { step, until: now + DELAYS[step], state });
             if step > 0 {
                 warn!(me = %self.me, %node, delay = ?DELAYS[step], "node keeps failing: delaying its readmission");
             }
@@ -93,7 +96,7 @@ impl Ring {
     }
 
     pub(super) fn is_quarantined(&self, node: NodeId) -> bool {
-        self.backoff.nodes.get(&node).is_some_and(|failure| failure.standing != Standing::Waiting)
+        self.backoff.nodes.get(&node).is_some_and(|failure| failure.state != QuarantineState::Waiting)
             && self.supports_probes(node)
             && self.may_quarantine()
     }
@@ -110,10 +113,10 @@ impl Ring {
             if now >= failure.until + FORGET_AFTER {
                 failure.step = 0;
             }
-            (failure.until, failure.standing) = (now + DELAYS[failure.step], Standing::Sick);
-        } else if now < failure.until || failure.standing == Standing::Sick {
+            (failure.until, failure.state) = (now + DELAYS[failure.step], QuarantineState::Sick);
+        } else if now < failure.until || failure.state == QuarantineState::Sick {
             // At least one more interval, in which the other members see the good probes too.
-            failure.standing = Standing::Recovering;
+            failure.state = QuarantineState::Recovering;
         } else {
             self.end_quarantine(node);
         }
@@ -121,7 +124,10 @@ impl Ring {
 
     fn end_quarantine(&mut self, node: NodeId) {
         let now = self.now();
-        self.backoff.nodes.entry(node).and_modify(|it| (it.until, it.standing) = (now, Standing::Waiting));
+        self.backoff
+            .nodes
+            .entry(node)
+            .and_modify(|it| (it.until, it.state) = (now, QuarantineState::Waiting));
         self.clear_misses(node);
         info!(me = %self.me, %node, "node answers probes in time again: ending its quarantine");
     }
@@ -133,7 +139,7 @@ impl Ring {
             if !self.proc_list.contains(&node) {
                 continue;
             }
-            if self.backoff.nodes[&node].standing == Standing::Recovering {
+            if self.backoff.nodes[&node].state == QuarantineState::Recovering {
                 self.end_quarantine(node);
             } else {
                 self.failed_list.insert(node);

@@ -88,12 +88,12 @@ mod tests {
     }
 
     #[test]
-    fn with_a_companion_that_states_nothing_all_deliver_what_corosync_does() {
+    fn a_transitional_member_without_a_statement_makes_all_deliver_like_corosync() {
         assert_eq!(stated(&[(1, &[4]), (2, &[4])]).senders(&set(&[1, 2, 3])), set(&[1, 2, 3]));
     }
 
     #[test]
-    fn what_is_no_statement_is_not_noted() {
+    fn an_invalid_statement_is_not_recorded() {
         let mut statements = Statements::default();
 
         for payload in [&b""[..], b"QOB", b"XOBL\x01\0\0\0", b"QOBL\x01\0\0", b"QOBL\0\0\0\0"] {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_types::{NodeId, RingId};
 
-use super::io::{ClientId, ConfigurationKind, GroupEvent, LeaveReason, Output, RefuseReason};
+use super::io::{ClientId, ConfigurationKind, GroupEvent, LeaveReason, Output, RejectReason};
 use crate::{
     cpg::{self, ChangeReason, GroupName, Member, Membership, ProcessTable},
     srp::{Guarantee, seq_le},
@@ -133,16 +133,16 @@ impl Clients {
         pid: u32,
         group: GroupName,
         delivery: Guarantee,
-    ) -> Result<(), RefuseReason> {
+    ) -> Result<(), RejectReason> {
         let process = (pid, group.clone());
         let is_taken = |other: &Client| other.process == process && !other.is_leaving;
         let same_group = self.by_group.get(&group).into_iter().flatten();
         let mut same_group = same_group.filter_map(|id| self.clients.get(id));
         if self.clients.contains_key(&client) || same_group.any(is_taken) {
-            return Err(RefuseReason::AlreadyJoined);
+            return Err(RejectReason::AlreadyJoined);
         }
         if self.clients.len() >= CLIENTS_MAX {
-            return Err(RefuseReason::TooManyClients);
+            return Err(RejectReason::TooManyClients);
         }
         self.joins.push_back((process.clone(), client));
         self.by_group.entry(group).or_default().insert(client);
@@ -168,12 +168,12 @@ impl Clients {
     }
 
     /// The process of a client that may send, and its delivery.
-    pub(super) fn sender(&self, client: ClientId) -> Result<(&Process, Guarantee), RefuseReason> {
+    pub(super) fn sender(&self, client: ClientId) -> Result<(&Process, Guarantee), RejectReason> {
         self.clients
             .get(&client)
             .filter(|entry| !entry.is_leaving)
             .map(|entry| (&entry.process, entry.delivery))
-            .ok_or(RefuseReason::NotJoined)
+            .ok_or(RejectReason::NotJoined)
     }
 
     /// A client requests confirmation that the ring is intact; true if the request must be passed to the ring.

@@ -16,7 +16,7 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_types::{NodeId, RingId};
 
-use super::{ClientId, GroupEvent, Output, RefuseReason, Stack};
+use super::{ClientId, GroupEvent, Output, RejectReason, Stack};
 use crate::{
     cpg::{GroupName, Member},
     service::{read_ring, read_u32},
@@ -77,7 +77,7 @@ impl Stack {
         !self.waiting && self.features.agreed().has_hints() && self.members.len() <= FEW_NODES
     }
 
-    pub(super) fn group_hint(&mut self, client: ClientId, payload: Bytes) -> Result<(), RefuseReason> {
+    pub(super) fn group_hint(&mut self, client: ClientId, payload: Bytes) -> Result<(), RejectReason> {
         if !self.has_hints() || payload.len() > HINT_MAX {
             return self.group_multicast(client, payload);
         }

@@ -61,7 +61,7 @@ pub enum Input {
     /// Leave the ring; nothing is sent afterwards.
     Leave,
     /// A client joins a group, one group per client. The response is [`GroupEvent::Joined`] when the join is delivered in
-    /// order, or [`Output::GroupRefused`].
+    /// order, or [`Output::GroupRejected`].
     GroupJoin {
         /// The client.
         client: ClientId,
@@ -207,11 +207,11 @@ pub enum Output {
         open: bool,
     },
     /// A client's request was rejected.
-    GroupRefused {
+    GroupRejected {
         /// The client.
         client: ClientId,
         /// The cause.
-        reason: RefuseReason,
+        reason: RejectReason,
     },
     /// An event for an attached service.
     Service {
@@ -319,7 +319,7 @@ pub enum ConfigurationKind {
 
 /// Why a client's request was rejected. Nothing was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum RefuseReason {
+pub enum RejectReason {
     /// The client is in no group.
     #[error("the client has not joined a group")]
     NotJoined,

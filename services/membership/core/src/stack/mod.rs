@@ -72,7 +72,7 @@ use external::Externals;
 pub use hint::HINT_MAX;
 use hint::TYPE_HINT;
 pub use io::{
-    ClientId, ConfigurationKind, GroupEvent, Input, LeaveReason, Output, RefuseReason, ServiceEvent,
+    ClientId, ConfigurationKind, GroupEvent, Input, LeaveReason, Output, RejectReason, ServiceEvent,
     StackConfig,
 };
 use sending::Outbox;
@@ -404,8 +404,8 @@ impl Stack {
             _ => return,
         };
         if let Err(reason) = result {
-            self.stats.refused += 1;
-            self.outputs.push_back(Output::GroupRefused { client, reason });
+            self.stats.rejected += 1;
+            self.outputs.push_back(Output::GroupRejected { client, reason });
         }
     }
 
@@ -415,14 +415,14 @@ impl Stack {
         pid: u32,
         group: GroupName,
         delivery: Guarantee,
-    ) -> Result<(), RefuseReason> {
+    ) -> Result<(), RejectReason> {
         let message = CpgMessage::proc_join(&group, pid);
         self.clients.join(client, pid, group, delivery)?;
         self.stage(Phase::Normal, message, Bytes::new(), Guarantee::Agreed);
         Ok(())
     }
 
-    fn group_leave(&mut self, client: ClientId, reason: LeaveReason) -> Result<(), RefuseReason> {
+    fn group_leave(&mut self, client: ClientId, reason: LeaveReason) -> Result<(), RejectReason> {
         if let Some((pid, group)) = self.clients.leave(client, reason) {
             let reason = match reason {
                 LeaveReason::Leave => ChangeReason::Leave,

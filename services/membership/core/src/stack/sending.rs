@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::{ClientId, Output, RefuseReason, Stack, external};
+use super::{ClientId, Output, RejectReason, Stack, external};
 use crate::{
     cpg::{CpgMessage, MCAST_PAYLOAD_MAX, Part},
     pg::{Group, Packer, packer::Fill},
@@ -114,13 +114,13 @@ impl Stack {
         }
     }
 
-    pub(super) fn group_multicast(&mut self, client: ClientId, payload: Bytes) -> Result<(), RefuseReason> {
+    pub(super) fn group_multicast(&mut self, client: ClientId, payload: Bytes) -> Result<(), RejectReason> {
         let ((pid, group), guarantee) = self.clients.sender(client)?;
         if payload.len() > GROUP_PAYLOAD_MAX {
-            return Err(RefuseReason::TooLarge);
+            return Err(RejectReason::TooLarge);
         }
         if self.outbox.backlog_bytes(&self.ring) + payload.len() > BACKLOG_MAX {
-            return Err(RefuseReason::QueueFull);
+            return Err(RejectReason::QueueFull);
         }
         if payload.len() <= MCAST_PAYLOAD_MAX {
             let header = CpgMessage::mcast_header(group, *pid, self.me, payload.len());

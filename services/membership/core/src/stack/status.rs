@@ -60,7 +60,7 @@ pub struct StackStats {
     /// Messages with an invalid header or layout.
     pub malformed: u64,
     /// Rejected client requests.
-    pub refused: u64,
+    pub rejected: u64,
     /// Messages of local services dropped because the send queue was full.
     pub service_dropped: u64,
 }

@@ -69,7 +69,7 @@ impl SyncMessage {
     /// Decodes a message.
     ///
     /// # Errors
-    /// [`MessageError`] when the layout does not hold.
+    /// [`MessageError`] if the message is malformed.
     pub fn from_wire(bytes: &[u8]) -> Result<Self, MessageError> {
         let (id, _) = service::header(bytes)?;
         let ring = read_ring(bytes, 16)?;
@@ -97,7 +97,7 @@ mod tests {
     const RING: RingId = RingId { rep: 1, seq: 9 };
 
     #[test]
-    fn both_messages_travel() {
+    fn both_messages_round_trip() {
         let build = SyncMessage::ServiceBuild { ring: RING, services: vec![0, 2, 3, 5] };
         for (message, size) in [(SyncMessage::Barrier { ring: RING }, 32), (build, 552)] {
             assert_eq!(message.to_wire().len(), size);
@@ -106,11 +106,11 @@ mod tests {
     }
 
     #[test]
-    fn a_count_beyond_the_list_is_refused() {
+    fn a_count_beyond_the_list_is_rejected() {
         let mut wire = SyncMessage::ServiceBuild { ring: RING, services: vec![] }.to_wire().to_vec();
         wire[32] = 129;
-        let refused = SyncMessage::from_wire(&wire);
-        assert_eq!(refused, Err(MessageError::BadField { field: "count", value: 129 }));
+        let rejected = SyncMessage::from_wire(&wire);
+        assert_eq!(rejected, Err(MessageError::BadField { field: "count", value: 129 }));
     }
 
     proptest! {

@@ -1,8 +1,8 @@
 //! Synchronisation after a configuration change: all members agree on a list of services, then go
 //! through it service by service, with a barrier after each.
 //!
-//! Without time-outs: a member that sends no barrier holds up everybody, so a node must always
-//! send its own. Because messages are totally ordered, no numbering of barriers is needed.
+//! There are no timeouts: a member that sends no barrier blocks all others, so a node must always send its own. Because
+//! messages are totally ordered, barriers need no sequence numbers.
 //!
 //! Source: corosync `sync.c`.
 
@@ -18,7 +18,7 @@ use quorate_types::{NodeId, RingId};
 
 pub use message::{BUILD_SERVICES_MAX, SyncMessage};
 
-/// The synchronisation of one node.
+/// The synchronisation state of one node.
 #[derive(Debug, Default)]
 pub struct Sync {
     round: Option<Round>,
@@ -28,15 +28,15 @@ pub struct Sync {
 /// Counters of the synchronisation.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct SyncStats {
-    /// Rounds begun.
+    /// Rounds started.
     pub started: u64,
     /// Rounds completed.
     pub completed: u64,
-    /// Rounds given up because the configuration changed again.
+    /// Rounds aborted because the configuration changed again.
     pub aborted: u64,
     /// Messages that did not decode.
     pub malformed: u64,
-    /// Messages of another ring, of a stranger or out of place.
+    /// Messages of another ring, from a non-member or unexpected in the current stage.
     pub ignored: u64,
 }
 
@@ -45,7 +45,7 @@ pub struct SyncStats {
 struct Round {
     ring: RingId,
     members: BTreeSet<NodeId>,
-    /// Union of what all members synchronise, ascending.
+    /// Union of all members' service lists, ascending.
     services: BTreeSet<i32>,
     /// Members whose service list, or barrier of the current service, has arrived.
     marked: BTreeSet<NodeId>,
@@ -62,10 +62,10 @@ enum Stage {
     Barrier(i32),
 }
 
-/// What a message brought about.
+/// The result of handling a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// Nothing to do above.
+    /// No action for the caller.
     None,
     /// All members have finished this service: activate it.
     Activate {
@@ -77,8 +77,7 @@ pub enum Progress {
 }
 
 impl Sync {
-    /// Begins a round on a new configuration; an unfinished one is given up. Returns the service
-    /// list to multicast.
+    /// Starts a round on a new configuration, aborting an unfinished one. Returns the service list to multicast.
     pub fn start(&mut self, ring: RingId, members: &[NodeId], own: &BTreeSet<u16>) -> Bytes {
         self.abort();
         self.stats.started += 1;
@@ -93,14 +92,14 @@ impl Sync {
         SyncMessage::ServiceBuild { ring, services }.to_wire()
     }
 
-    /// Gives up: what is still on its way is ignored from now on. True when a round was running.
+    /// Aborts the round; its in-flight messages are ignored. Returns true if a round was running.
     pub fn abort(&mut self) -> bool {
         let running = self.round.take().is_some();
         self.stats.aborted += u64::from(running);
         running
     }
 
-    /// Takes a message of the group "sync", in ring order.
+    /// Handles a message of the group "sync", in ring order.
     pub fn accept(&mut self, from: NodeId, bytes: &[u8]) -> Progress {
         let Ok(message) = SyncMessage::from_wire(bytes) else {
             self.stats.malformed += 1;
@@ -158,7 +157,7 @@ impl Sync {
         self.round.is_some()
     }
 
-    /// The service at work and the members that are waited for, for status pages.
+    /// The current service and the members still awaited, for status output.
     #[must_use]
     pub fn progress(&self) -> Option<(Option<i32>, Vec<NodeId>)> {
         let round = self.round.as_ref()?;

@@ -56,7 +56,7 @@ fn a_faster_member_may_send_its_barrier_before_our_step() {
 }
 
 #[test]
-fn messages_of_other_rings_strangers_and_wrong_stages_have_no_effect() {
+fn messages_of_other_rings_non_members_and_wrong_stages_are_ignored() {
     let mut sync = started(&[1, 2], &[0]);
     let other_ring = SyncMessage::ServiceBuild { ring: RingId { rep: 1, seq: 5 }, services: vec![0] };
     sync.accept(node(2), &other_ring.to_wire());

@@ -1,5 +1,5 @@
-//! What kronosnet recorded: every packet is read and written back to the byte, encrypted ones are
-//! opened and sealed again to the byte, and our links take a recorded node's packets for its own.
+//! kronosnet captures: every packet re-encodes byte for byte, encrypted ones also after decryption and re-encryption,
+//! and our links accept a recorded node's packets.
 
 use std::{
     collections::BTreeMap,
@@ -121,8 +121,8 @@ fn links(now: Instant, me: u32, nodes: u32, crypto: &CryptoConfig) -> Links {
     Links::new(now, config, crypto, [1; 32]).unwrap()
 }
 
-/// Feeds what the node received; its own pongs are answered as if the network took no time, since
-/// recorded pongs carry the time stamps of the recorded node.
+/// Replays the packets that the node received. Pongs are generated with zero latency, since recorded pongs carry the
+/// timestamps of the recorded node.
 struct Replay {
     start: Instant,
     first: f64,
@@ -206,7 +206,7 @@ fn our_links_take_everything_that_a_recorded_node_received() {
             replay.feed(recorded);
         }
 
-        // The only packets dropped are those that answer what the recorded node asked.
+        // The only packets dropped are replies to the recorded node's requests.
         let stats = replay.links.stats();
         for reason in Drop::ALL {
             let expected = matches!(reason, Drop::BadTime | Drop::UnexpectedReply);
@@ -222,7 +222,7 @@ fn our_links_take_everything_that_a_recorded_node_received() {
 
 #[test]
 fn a_recorded_change_of_keys_is_followed() {
-    // given a node in clear, which is told of the new key before the first encrypted packet comes
+    // given an unencrypted node that gets the new key before the first encrypted packet arrives
     let clear = CryptoConfig::default();
     let (all, mut replay) = replay(pcap::CRYPTO_RELOAD, 1, 2, &clear);
     let protection = Protection::new(&pcap::aes256_sha256()).unwrap().unwrap();
@@ -245,7 +245,7 @@ fn a_recorded_change_of_keys_is_followed() {
             replay.feed(recorded);
         }
     }
-    // then nothing was refused
+    // then nothing was rejected
     assert_eq!((in_clear, encrypted), (110, 62));
     assert_eq!(kinds, counts(106, 30, 4, 4, 28));
     let stats = replay.links.stats();
@@ -253,8 +253,8 @@ fn a_recorded_change_of_keys_is_followed() {
     // and in the end clear packets are
     replay.links.drop_old();
     let last_clear = all.iter().find(|r| r.to.to_string() == "10.77.0.11:5405").unwrap();
-    let refused =
+    let rejected =
         |links: &Links| links.stats().dropped(Drop::NotAuthentic) + links.stats().dropped(Drop::TooShort);
     replay.feed(last_clear);
-    assert_eq!(refused(&replay.links), 1);
+    assert_eq!(rejected(&replay.links), 1);
 }

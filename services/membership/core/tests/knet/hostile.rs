@@ -1,4 +1,4 @@
-//! Packets that nobody should send: counted by reason, dropped, and without any other effect.
+//! Invalid packets are counted by reason and dropped, without any other effect.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -38,7 +38,7 @@ fn settled() -> Network {
     network
 }
 
-/// What node 1 says to a datagram on link 0.
+/// Feeds node 1 a datagram on link 0 and returns its outputs.
 fn feed(network: &mut Network, from: SocketAddr, datagram: Bytes) -> Vec<Output> {
     let now = network.now;
     let links = network.nodes.get_mut(&1).unwrap();
@@ -46,7 +46,7 @@ fn feed(network: &mut Network, from: SocketAddr, datagram: Bytes) -> Vec<Output>
     std::iter::from_fn(|| links.poll_output()).collect()
 }
 
-fn refuses(network: &mut Network, reason: Drop, from: SocketAddr, datagram: Bytes) {
+fn assert_dropped(network: &mut Network, reason: Drop, from: SocketAddr, datagram: Bytes) {
     let before = network.nodes[&1].stats();
     assert_eq!(feed(network, from, datagram), [], "{}", reason.name());
     let after = network.nodes[&1].stats();
@@ -62,44 +62,59 @@ fn everything_that_does_not_fit_is_dropped_by_name() {
     let other_port = SocketAddr::new(peer.ip(), 9);
     let totem = |bytes: &[u8]| wire(2, Body::Data(header(5), Bytes::copy_from_slice(bytes)));
 
-    refuses(network, Drop::UnlistedAddress, "10.99.0.1:5405".parse().unwrap(), data(header(1)));
-    refuses(network, Drop::UnlistedAddress, address(2, 1), data(header(1)));
-    refuses(network, Drop::TooShort, peer, Bytes::new());
-    refuses(network, Drop::TooShort, peer, data(header(1)).slice(..13));
-    refuses(network, Drop::BadVersion, peer, Bytes::from_static(b"\x02\0\0\x02\0\0\0"));
-    refuses(network, Drop::UnknownType, peer, Bytes::from_static(b"\x01\x42\0\x02\0\0\0"));
-    refuses(network, Drop::NoSuchHost, peer, wire(9, Body::Ping(ping(0))));
-    refuses(network, Drop::NoSuchHost, peer, wire(1, Body::Ping(ping(0))));
-    refuses(network, Drop::NoSuchHost, peer, Bytes::from_static(b"\x01\x84\0\0\0\0\0\0\0"));
-    refuses(network, Drop::WrongAddress, address(3, 0), data(header(1)));
-    refuses(network, Drop::WrongAddress, other_port, data(header(1)));
-    refuses(network, Drop::WrongAddress, address(3, 0), wire(2, Body::Ping(ping(0))));
+    assert_dropped(network, Drop::UnlistedAddress, "10.99.0.1:5405".parse().unwrap(), data(header(1)));
+    assert_dropped(network, Drop::UnlistedAddress, address(2, 1), data(header(1)));
+    assert_dropped(network, Drop::TooShort, peer, Bytes::new());
+    assert_dropped(network, Drop::TooShort, peer, data(header(1)).slice(..13));
+    assert_dropped(network, Drop::BadVersion, peer, Bytes::from_static(b"\x02\0\0\x02\0\0\0"));
+    assert_dropped(network, Drop::UnknownType, peer, Bytes::from_static(b"\x01\x42\0\x02\0\0\0"));
+    assert_dropped(network, Drop::NoSuchHost, peer, wire(9, Body::Ping(ping(0))));
+    assert_dropped(network, Drop::NoSuchHost, peer, wire(1, Body::Ping(ping(0))));
+    assert_dropped(network, Drop::NoSuchHost, peer, Bytes::from_static(b"\x01\x84\0\0\0\0\0\0\0"));
+    assert_dropped(network, Drop::WrongAddress, address(3, 0), data(header(1)));
+    assert_dropped(network, Drop::WrongAddress, other_port, data(header(1)));
+    assert_dropped(network, Drop::WrongAddress, address(3, 0), wire(2, Body::Ping(ping(0))));
     for link in [1, 7, 8, 255] {
-        refuses(network, Drop::WrongLink, peer, wire(2, Body::Ping(ping(link))));
-        refuses(network, Drop::WrongLink, peer, wire(2, Body::Pong(ping(link))));
-        refuses(
+        assert_dropped(network, Drop::WrongLink, peer, wire(2, Body::Ping(ping(link))));
+        assert_dropped(network, Drop::WrongLink, peer, wire(2, Body::Pong(ping(link))));
+        assert_dropped(
             network,
             Drop::WrongLink,
             peer,
             wire(2, Body::Pmtud(Pmtud { link, size: 100 }, Bytes::new())),
         );
-        refuses(network, Drop::WrongLink, peer, wire(2, Body::PmtudReply(Pmtud { link, size: 100 })));
+        assert_dropped(network, Drop::WrongLink, peer, wire(2, Body::PmtudReply(Pmtud { link, size: 100 })));
     }
-    refuses(network, Drop::UnexpectedReply, peer, wire(2, Body::PmtudReply(Pmtud { link: 0, size: 1500 })));
-    refuses(network, Drop::BadTime, peer, wire(2, Body::Pong(ping(0))));
-    refuses(network, Drop::BadTime, peer, wire(2, Body::Pong(Ping { time: [0xff; 16], ..ping(0) })));
-    refuses(network, Drop::BadChannel, peer, data(DataHeader { channel: -1, ..header(1) }));
-    refuses(network, Drop::Compressed, peer, data(DataHeader { compression: 7, ..header(1) }));
+    assert_dropped(
+        network,
+        Drop::UnexpectedReply,
+        peer,
+        wire(2, Body::PmtudReply(Pmtud { link: 0, size: 1500 })),
+    );
+    assert_dropped(network, Drop::BadTime, peer, wire(2, Body::Pong(ping(0))));
+    assert_dropped(network, Drop::BadTime, peer, wire(2, Body::Pong(Ping { time: [0xff; 16], ..ping(0) })));
+    assert_dropped(network, Drop::BadChannel, peer, data(DataHeader { channel: -1, ..header(1) }));
+    assert_dropped(network, Drop::Compressed, peer, data(DataHeader { compression: 7, ..header(1) }));
     for (fragments, fragment) in [(0, 0), (0, 1), (2, 0), (2, 3), (255, 0)] {
-        refuses(network, Drop::BadFragment, peer, data(DataHeader { fragments, fragment, ..header(1) }));
+        assert_dropped(
+            network,
+            Drop::BadFragment,
+            peer,
+            data(DataHeader { fragments, fragment, ..header(1) }),
+        );
     }
-    refuses(network, Drop::NotTotem, peer, totem(b"too short"));
-    refuses(network, Drop::Duplicate, peer, totem(b"no ring packet, and the number of the one before"));
+    assert_dropped(network, Drop::NotTotem, peer, totem(b"too short"));
+    assert_dropped(
+        network,
+        Drop::Duplicate,
+        peer,
+        totem(b"no ring packet, and the number of the one before"),
+    );
     let foreign = wire(2, Body::Data(header(6), to(3, &packet(60, 1))));
-    refuses(network, Drop::ForeignTarget, peer, foreign);
+    assert_dropped(network, Drop::ForeignTarget, peer, foreign);
     // and a good one still passes
     assert!(matches!(feed(network, peer, data(header(7)))[..], [Output::Deliver { .. }]));
-    refuses(network, Drop::Duplicate, peer, data(header(7)));
+    assert_dropped(network, Drop::Duplicate, peer, data(header(7)));
 }
 
 #[test]
@@ -114,7 +129,7 @@ fn fragments_from_before_a_jump_do_not_complete_a_packet_after_it() {
 }
 
 #[test]
-fn what_was_received_is_forgotten_when_the_last_link_goes() {
+fn the_receive_window_is_reset_when_the_last_link_goes_down() {
     let mut network = settled();
     for _ in 0..7 {
         network.send(2, Destination::All, &packet(60, 1));
@@ -122,17 +137,17 @@ fn what_was_received_is_forgotten_when_the_last_link_goes() {
     network.run(1);
     network.cut_link(1, 2, 0);
     network.run(3000);
-    refuses(&mut network, Drop::Duplicate, address(2, 0), data(header(7)));
+    assert_dropped(&mut network, Drop::Duplicate, address(2, 0), data(header(7)));
     network.cut_link(1, 2, 1);
     network.run(3000);
-    refuses(&mut network, Drop::UnreachableSource, address(2, 0), data(header(7)));
+    assert_dropped(&mut network, Drop::UnreachableSource, address(2, 0), data(header(7)));
     network.cut.clear();
     network.run(5000);
     assert_eq!(feed(&mut network, address(2, 0), data(header(7))).len(), 1);
 }
 
 #[test]
-fn a_ping_is_answered_to_the_configured_address_whoever_sent_it() {
+fn a_pong_goes_to_the_configured_address_regardless_of_the_ping_source() {
     // given a node without access list
     let mut network = settled();
     let config = Config { block_unlisted_ips: false, ..network.config.config(1) };
@@ -144,7 +159,7 @@ fn a_ping_is_answered_to_the_configured_address_whoever_sent_it() {
     assert_eq!(to.as_slice(), [address(2, 0)]);
     assert_eq!(*datagram, wire(1, Body::Pong(ping(0))));
     // and data from there is dropped all the same
-    refuses(&mut network, Drop::WrongAddress, "10.99.0.1:9".parse().unwrap(), data(header(1)));
+    assert_dropped(&mut network, Drop::WrongAddress, "10.99.0.1:9".parse().unwrap(), data(header(1)));
 }
 
 #[test]
@@ -154,9 +169,9 @@ fn encrypted_nodes_take_nothing_that_is_not_authentic() {
     let mut network = Network::new(Template { crypto, ..Template::default() });
     network.settle();
     let peer = address(2, 0);
-    // then clear packets, and damaged ones, are refused
-    refuses(&mut network, Drop::TooShort, peer, wire(2, Body::Ping(ping(0))));
-    refuses(&mut network, Drop::NotAuthentic, peer, data(DataHeader { fragments: 1, ..header(1) }));
+    // then clear packets, and damaged ones, are rejected
+    assert_dropped(&mut network, Drop::TooShort, peer, wire(2, Body::Ping(ping(0))));
+    assert_dropped(&mut network, Drop::NotAuthentic, peer, data(DataHeader { fragments: 1, ..header(1) }));
     let now = network.now;
     let sender = network.nodes.get_mut(&2).unwrap();
     sender.handle_input(now, Input::Send { to: Destination::All, packet: packet(60, 1) });
@@ -166,7 +181,7 @@ fn encrypted_nodes_take_nothing_that_is_not_authentic() {
         damaged[at] ^= 1;
         let is_key_id = (6..10).contains(&at);
         let reason = if is_key_id { Drop::UnknownSession } else { Drop::NotAuthentic };
-        refuses(&mut network, reason, peer, damaged.into());
+        assert_dropped(&mut network, reason, peer, damaged.into());
     }
     assert!(matches!(feed(&mut network, peer, datagram)[..], [Output::Deliver { .. }]));
 }
@@ -215,7 +230,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn no_packets_from_a_peer_make_the_links_panic_or_answer_more_than_once(
+    fn no_packets_from_a_peer_make_the_links_panic_or_reply_more_than_once(
         bodies in prop::collection::vec((1u16..4, 0u8..3, body()), 1..60),
         garbage in prop::collection::vec(any::<u8>(), 0..60),
     ) {

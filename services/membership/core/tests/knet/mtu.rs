@@ -134,7 +134,7 @@ fn a_discovery_that_is_interrupted_skips_no_link() {
 
 /// Scenario 16: a link that is up and has no valid MTU does not stay so.
 #[test]
-fn a_host_that_does_not_answer_probes_becomes_unreachable() {
+fn a_host_that_ignores_probes_becomes_unreachable() {
     // given a path that carries pings but nothing longer
     let mut network = Network::new(Template::default());
     network.path_mtu.insert(0, 200);

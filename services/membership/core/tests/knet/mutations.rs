@@ -1,4 +1,4 @@
-//! Recorded packets, damaged, from the addresses of a peer: answers, memory and timers stay in their bounds.
+//! Mutated captures from a peer's addresses: replies, memory and timers stay bounded.
 
 use std::time::Duration;
 

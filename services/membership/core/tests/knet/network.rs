@@ -50,7 +50,7 @@ pub(crate) struct Network {
     flying: Vec<(Instant, u64, u32, Input)>,
 }
 
-/// What all nodes are configured with.
+/// The settings common to all nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct Template {
     pub(crate) nodes: u32,

@@ -73,7 +73,7 @@ fn data_to_and_from_an_unreachable_host_is_dropped() {
 }
 
 #[test]
-fn one_sided_links_drop_what_arrives_too_early() {
+fn one_sided_links_drop_early_data() {
     // given node 1 up towards node 2, but not yet the other way round
     let mut network = Network::new(Template::default());
     network.start(2);

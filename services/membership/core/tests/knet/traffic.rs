@@ -107,7 +107,7 @@ fn long_packets_arrive_in_clear_and_encrypted() {
 }
 
 #[test]
-fn what_is_lost_is_lost_and_everything_else_arrives_whole() {
+fn packets_unaffected_by_loss_arrive_intact() {
     let mut network = Network::new(Template { crypto: crypto(1), ..Template::default() });
     network.settle();
     network.lose_every = 41;

@@ -1,4 +1,4 @@
-//! What must hold for every run: the properties of extended virtual synchrony.
+//! Invariants of every run: the properties of extended virtual synchrony.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ pub(crate) struct Epoch {
     pub(crate) members: Vec<NodeId>,
     pub(crate) regular: Vec<Delivery>,
     pub(crate) transitional: Vec<Delivery>,
-    /// The next ring and those who went there together, unless the node stopped first.
+    /// The next ring and the transitional members, unless the node stopped first.
     pub(crate) next: Option<(RingId, Vec<NodeId>)>,
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn check(network: &Network) {
     let epochs = epochs(network);
     members_agree(&epochs);
     order_is_strict(&epochs);
-    those_who_move_together_saw_the_same(&epochs);
+    transitional_members_delivered_the_same(&epochs);
     others_saw_prefixes(&epochs);
     nothing_is_delivered_twice(network);
     safe_is_received_by_all(network, &epochs);
@@ -109,7 +109,7 @@ fn order_is_strict(epochs: &[Epoch]) {
     }
 }
 
-fn those_who_move_together_saw_the_same(epochs: &[Epoch]) {
+fn transitional_members_delivered_the_same(epochs: &[Epoch]) {
     for a in epochs {
         for b in epochs.iter().filter(|b| b.ring == a.ring && b.node > a.node) {
             let (Some((next_a, with_a)), Some((next_b, with_b))) = (&a.next, &b.next) else { continue };
@@ -145,7 +145,7 @@ fn nothing_is_delivered_twice(network: &Network) {
     }
 }
 
-/// What one node was told is safe, every member of that ring delivers unless it fails.
+/// A message reported as safe on one node is delivered by every member of that ring that does not fail.
 fn safe_is_received_by_all(network: &Network, epochs: &[Epoch]) {
     let mut safe: BTreeMap<RingId, u32> = BTreeMap::new();
     for n in network.nodes.values() {

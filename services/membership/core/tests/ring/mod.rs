@@ -250,7 +250,7 @@ fn partitions_go_on_alone_and_merge_when_healed() {
 }
 
 #[test]
-fn quarter_of_all_packets_lost_still_gives_everything_to_everybody() {
+fn all_members_deliver_everything_at_25_percent_packet_loss() {
     let params = Params { token_retransmit: ms(30), ..Params::default() };
     let mut network = Network::new(3, 31, params);
     network.start_all();

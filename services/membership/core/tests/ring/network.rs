@@ -36,7 +36,7 @@ impl Rng {
     }
 }
 
-/// What a node told its application, in order.
+/// An event that a node delivered to its application, logged in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Event {
     Started,
@@ -68,31 +68,31 @@ pub(crate) struct Faults {
     pub(crate) corrupt: u64,
 }
 
-enum What {
+enum ScheduledKind {
     Datagram { to: NodeId, packet: Bytes },
     Timer { node: NodeId },
     Thaw { node: NodeId },
     Stored { node: NodeId, life: u64, ring_seq: u64 },
 }
 
-struct Happening {
+struct Scheduled {
     at: Instant,
     tie: u64,
-    what: What,
+    what: ScheduledKind,
 }
 
-impl PartialEq for Happening {
+impl PartialEq for Scheduled {
     fn eq(&self, other: &Self) -> bool {
         (self.at, self.tie) == (other.at, other.tie)
     }
 }
-impl Eq for Happening {}
-impl PartialOrd for Happening {
+impl Eq for Scheduled {}
+impl PartialOrd for Scheduled {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
-impl Ord for Happening {
+impl Ord for Scheduled {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (other.at, other.tie).cmp(&(self.at, self.tie))
     }
@@ -113,11 +113,11 @@ pub(crate) struct Network {
     pub(crate) store_delay: u64,
     pub(crate) sent: u64,
     pub(crate) packets: BTreeMap<u8, u64>,
-    /// Drops the next datagrams of this type, whoever sends them.
+    /// Drops the next datagrams of this type, from any sender.
     pub(crate) drop_next: Option<(u8, u32)>,
     /// While there is a list, every datagram is put into it, with the node that it is for.
     pub(crate) recorded: Option<Vec<(NodeId, Bytes)>>,
-    queue: BinaryHeap<Happening>,
+    queue: BinaryHeap<Scheduled>,
     tie: u64,
     /// Payload per (ring, seq): all members must see the same.
     pub(crate) ordered: BTreeMap<(RingId, u32), Delivery>,
@@ -215,7 +215,7 @@ impl Network {
     pub(crate) fn freeze(&mut self, node: NodeId, time: Duration) {
         let until = self.now + time;
         self.node(node).frozen_until = Some(until);
-        self.push(until, What::Thaw { node });
+        self.push(until, ScheduledKind::Thaw { node });
     }
 
     pub(crate) fn partition(&mut self, groups: &[&[u32]]) {
@@ -238,9 +238,9 @@ impl Network {
         self.input(node, Input::Multicast { payload, phase: Phase::Normal, guarantee: Guarantee::Agreed });
     }
 
-    fn push(&mut self, at: Instant, what: What) {
+    fn push(&mut self, at: Instant, what: ScheduledKind) {
         self.tie += 1;
-        self.queue.push(Happening { at, tie: self.tie, what });
+        self.queue.push(Scheduled { at, tie: self.tie, what });
     }
 
     pub(crate) fn input(&mut self, node: NodeId, input: Input) {
@@ -288,7 +288,7 @@ impl Network {
                         n.ring.handle_input(now, Input::Stored { ring_seq: seq });
                     } else {
                         let at = now + Duration::from_millis(self.rng.below(self.store_delay));
-                        self.push(at, What::Stored { node, life, ring_seq: seq });
+                        self.push(at, ScheduledKind::Stored { node, life, ring_seq: seq });
                     }
                 }
                 Output::StateChanged { to, .. } => n.states.push((now - self.start, to)),
@@ -300,7 +300,7 @@ impl Network {
         {
             n.timer_at = Some(deadline);
             let at = deadline.max(now);
-            self.push(at, What::Timer { node });
+            self.push(at, ScheduledKind::Timer { node });
         }
     }
 
@@ -332,7 +332,7 @@ impl Network {
             let at = self.now + Duration::from_micros(delay);
             let packet =
                 if self.rng.percent(self.faults.corrupt) { self.damage(&packet) } else { packet.clone() };
-            self.push(at, What::Datagram { to, packet });
+            self.push(at, ScheduledKind::Datagram { to, packet });
         }
     }
 
@@ -376,10 +376,10 @@ impl Network {
         if next.at > until {
             return false;
         }
-        let Happening { at, what, .. } = self.queue.pop().unwrap();
+        let Scheduled { at, what, .. } = self.queue.pop().unwrap();
         self.now = self.now.max(at);
         match what {
-            What::Datagram { to, packet } => {
+            ScheduledKind::Datagram { to, packet } => {
                 let n = self.node(to);
                 if !n.up {
                 } else if n.frozen_until.is_some() {
@@ -388,15 +388,15 @@ impl Network {
                     self.input(to, Input::Datagram(packet));
                 }
             }
-            What::Timer { node } => self.timer(node),
-            What::Stored { node, life, ring_seq } => {
+            ScheduledKind::Timer { node } => self.timer(node),
+            ScheduledKind::Stored { node, life, ring_seq } => {
                 let n = self.node(node);
                 if n.up && n.life == life {
                     n.stored_ring_seq = n.stored_ring_seq.max(ring_seq);
                     self.input(node, Input::Stored { ring_seq });
                 }
             }
-            What::Thaw { node } => {
+            ScheduledKind::Thaw { node } => {
                 let now = self.now;
                 let n = self.node(node);
                 if n.frozen_until.is_some_and(|until| until <= now) {

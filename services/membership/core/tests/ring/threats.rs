@@ -1,4 +1,4 @@
-//! Somebody sends recorded packets again, which needs no key, or forges them, which needs the key or a ring in clear.
+//! Replayed packets, which need no key, and forged ones, which need the key or an unencrypted ring.
 
 use std::time::Duration;
 
@@ -87,12 +87,12 @@ fn recorded_packets_of_a_node_that_is_down_do_not_make_it_a_member() {
     let epochs = checks::epochs(&network);
     let later: Vec<_> =
         epochs.iter().filter(|epoch| epoch.ring.seq > latest).map(|epoch| &epoch.members).collect();
-    // They do cost a new ring: who is heard of must be asked.
+    // They do cause a new ring: a packet from an unknown node starts a gather.
     assert!(!later.is_empty() && later.iter().all(|members| **members == [id(1), id(2)]), "{later:?}");
 }
 
 /// Datagrams that three nodes send from the beginning of a flood at one of them until their ring is whole again.
-fn answers(packet: impl Fn(u32) -> Bytes) -> u64 {
+fn responses(packet: impl Fn(u32) -> Bytes) -> u64 {
     let mut network = settled(3, 1);
     let before = network.sent;
     attack(&mut network, (0..FLOOD).map(|number| (id(2), packet(number))));
@@ -100,14 +100,14 @@ fn answers(packet: impl Fn(u32) -> Bytes) -> u64 {
 }
 
 #[test]
-fn a_flood_of_joins_of_ever_new_strangers_is_answered_with_fewer_packets_and_loses_no_message() {
-    let answers = answers(|number| {
-        let stranger = id(100 + number);
-        let (proc_list, failed_list) = (vec![stranger], Vec::new());
+fn a_flood_of_joins_from_non_members_is_not_amplified_and_loses_no_message() {
+    let responses = responses(|number| {
+        let non_member = id(100 + number);
+        let (proc_list, failed_list) = (vec![non_member], Vec::new());
         MembJoin {
-            nodeid: Some(stranger),
+            nodeid: Some(non_member),
             target_nodeid: 0,
-            system_from: stranger,
+            system_from: non_member,
             ring_seq: 4,
             proc_list,
             failed_list,
@@ -115,17 +115,17 @@ fn a_flood_of_joins_of_ever_new_strangers_is_answered_with_fewer_packets_and_los
         .encode()
     });
 
-    assert!(answers < u64::from(FLOOD) / 2, "{answers}");
+    assert!(responses < u64::from(FLOOD) / 2, "{responses}");
 }
 
 #[test]
 fn a_flood_of_merge_detects_is_not_amplified() {
-    let detect = |stranger| {
+    let detect = |non_member| {
         let ring_id = RingId { seq: 4, ..RingId::default() };
-        MembMergeDetect { nodeid: stranger, target_nodeid: 0, system_from: stranger, ring_id }.encode()
+        MembMergeDetect { nodeid: non_member, target_nodeid: 0, system_from: non_member, ring_id }.encode()
     };
 
-    let (of_one, of_many) = (answers(|_| detect(id(100))), answers(|number| detect(id(100 + number))));
+    let (of_one, of_many) = (responses(|_| detect(id(100))), responses(|number| detect(id(100 + number))));
 
     assert!(of_one < u64::from(FLOOD) / 5 && of_many < u64::from(FLOOD) / 2, "{of_one}, {of_many}");
 }

@@ -6,7 +6,7 @@ use membership_core::stack::{EXTERNAL_SYNC_WAIT, Input, ServiceEvent};
 
 use crate::stack::network::{Network, VOTEQUORUM, Votes, node, nodeinfo};
 
-/// Who said what in the messages that a service was told last, since the last start.
+/// Sender and first payload byte of each message that a service received since the last sync started.
 fn heard(network: &Network, id: u32) -> Vec<(u32, u8)> {
     let events = network.service_events(id);
     let started = events.iter().rposition(|event| matches!(event, ServiceEvent::SyncStarted { .. }));
@@ -45,7 +45,7 @@ fn messages_of_a_service_come_back_in_the_same_order_everywhere() {
 #[test]
 fn a_silent_service_delays_the_ring_by_half_a_second_only() {
     let mut network = Network::new(2);
-    network.start(1, Votes::Answers);
+    network.start(1, Votes::Responds);
     network.form(&[1]);
     network.start(2, Votes::Silent);
     network.form(&[1, 2]);
@@ -76,7 +76,7 @@ fn a_service_that_detaches_while_it_is_awaited_is_not_awaited_any_more() {
 #[test]
 fn a_node_without_the_service_synchronises_with_nodes_that_have_it() {
     let mut network = Network::new(2);
-    network.start(1, Votes::Answers);
+    network.start(1, Votes::Responds);
     network.start(2, Votes::Absent);
     network.form(&[1, 2]);
     assert_eq!(network.service_events(2), []);
@@ -84,25 +84,27 @@ fn a_node_without_the_service_synchronises_with_nodes_that_have_it() {
 }
 
 #[test]
-fn a_service_that_attaches_late_is_told_what_it_missed() {
+fn a_service_that_attaches_late_receives_the_missed_events() {
     // given a ring that is synchronised, where node 1 changed its record since
     let mut network = Network::new(2);
-    network.start(1, Votes::Answers);
+    network.start(1, Votes::Responds);
     network.start(2, Votes::Absent);
     network.form(&[1, 2]);
     network.input(1, Input::ServiceMulticast { service: VOTEQUORUM, message: nodeinfo(1, 1) });
     network.run_for(Duration::from_secs(1));
-    // when the service of node 2 comes and answers
-    network.nodes.get_mut(&2).unwrap().votes = Votes::Answers;
+    // when the service of node 2 attaches and responds
+    network.nodes.get_mut(&2).unwrap().votes = Votes::Responds;
     network.input(2, Input::ServiceAttach { service: VOTEQUORUM });
-    // then it is told the compacted past at once
+    // then it immediately receives the compacted history
     let members = vec![node(1), node(2)];
     let events = network.service_events(2);
-    assert!(matches!(&events[0], ServiceEvent::SyncStarted { members: told, .. } if *told == members));
+    assert!(
+        matches!(&events[0], ServiceEvent::SyncStarted { members: reported, .. } if *reported == members)
+    );
     let message = |message| ServiceEvent::Message { from: node(1), message };
     assert_eq!(events[1..3], [message(nodeinfo(0, 0)), message(nodeinfo(1, 1))]);
     assert_eq!(events[3], ServiceEvent::SyncActivated { ring: network.ring(2) });
-    // and its own answer reaches the others as ordinary messages
+    // and its own response reaches the others as ordinary messages
     network.run_until("heard", |network| heard(network, 1).contains(&(2, 2)));
 }
 
@@ -110,16 +112,16 @@ fn a_service_that_attaches_late_is_told_what_it_missed() {
 fn a_service_of_our_own_takes_part_once_it_is_attached_everywhere() {
     // given service 41 on one of two nodes
     let mut network = Network::new(2);
-    network.start(1, Votes::Answers);
+    network.start(1, Votes::Responds);
     network.input(1, Input::ServiceAttach { service: 41 });
-    network.start(2, Votes::Answers);
-    // then the ring is synchronised all the same; nobody answers for it, so it is awaited
+    network.start(2, Votes::Responds);
+    // then the ring still synchronises; the service does not respond, so it is awaited
     network.form(&[1, 2]);
-    let told = network.nodes[&2]
+    let reported = network.nodes[&2]
         .log
         .iter()
         .any(|output| matches!(output, membership_core::stack::Output::Service { service: 41, .. }));
-    assert!(!told);
+    assert!(!reported);
 }
 
 #[test]

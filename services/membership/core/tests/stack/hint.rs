@@ -1,4 +1,4 @@
-//! Hints: what members of a group tell each other without the token.
+//! Hints: messages between group members that need no token.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ fn a_long_hint_and_one_in_a_large_ring_are_messages() {
 }
 
 #[test]
-fn a_hint_of_another_ring_or_of_no_member_of_the_group_reaches_nobody() {
+fn a_hint_of_another_ring_or_from_a_non_member_is_dropped() {
     let mut network = joined(3);
     let stack = &mut network.nodes.get_mut(&2).expect("it runs").stack;
     stack.handle_input(network.now, Input::GroupHint { client: 2, payload: Bytes::from_static(b"x") });

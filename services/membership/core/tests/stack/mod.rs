@@ -13,7 +13,7 @@ use bytes::Bytes;
 use membership_core::{
     cpg::ChangeReason,
     srp::{Guarantee, Pace, Params, TotemSettings},
-    stack::{ConfigurationKind, GROUP_PAYLOAD_MAX, GroupEvent, Input, LeaveReason, Output, RefuseReason},
+    stack::{ConfigurationKind, GROUP_PAYLOAD_MAX, GroupEvent, Input, LeaveReason, Output, RejectReason},
 };
 use network::{Network, Votes, group, member, messages, node};
 
@@ -36,7 +36,7 @@ fn same_messages(network: &mut Network, count: usize) -> Vec<(u32, Bytes)> {
 /// Nodes that joined or left, and how.
 type Changed = Vec<(u32, ChangeReason)>;
 
-/// Joined and left of every change that a client was told.
+/// The joined and left lists of every change that a client received.
 fn changes(network: &Network, id: u32) -> Vec<(Changed, Changed)> {
     let nodes = |list: Vec<(membership_core::cpg::Member, ChangeReason)>| {
         list.into_iter().map(|(member, reason)| (member.node.get(), reason)).collect()
@@ -129,8 +129,8 @@ fn messages_of_all_sizes_arrive_in_one_order() {
 #[test]
 fn large_packets_carry_the_same_messages() {
     let mut network = Network::new(2).with_net_mtu(65_446);
-    network.start(1, Votes::Answers);
-    network.start(2, Votes::Answers);
+    network.start(1, Votes::Responds);
+    network.start(2, Votes::Responds);
     network.form(&[1, 2]);
     network.join_all("g", Guarantee::Agreed);
     for size in [10, 60_000, 70_000, 1_048_576] {
@@ -183,7 +183,7 @@ fn a_client_that_leaves_sees_its_own_leave_and_others_see_why() {
     network.run_until("left", |network| network.nodes[&2].stack.groups().members(&group("g")).len() == 1);
     assert_eq!(changes(&network, 2).last(), Some(&(vec![], vec![(1, ChangeReason::Leave)])));
     assert_eq!(changes(&network, 1).last(), Some(&(vec![], vec![(1, ChangeReason::Leave)])));
-    // and a process that vanishes is told with its own reason
+    // and a process that vanishes is reported with its own reason
     network.join(1, 9, 90, "g", Guarantee::Agreed);
     network.input(1, Input::GroupLeave { client: 9, reason: LeaveReason::ProcessDown });
     network.run_for(Duration::from_secs(1));
@@ -191,7 +191,7 @@ fn a_client_that_leaves_sees_its_own_leave_and_others_see_why() {
 }
 
 #[test]
-fn requests_that_cannot_be_served_are_refused() {
+fn requests_that_cannot_be_served_are_rejected() {
     let mut network = Network::formed(1);
     network.multicast(1, payload(1));
     network.join(1, 1, 10, "g", Guarantee::Agreed);
@@ -200,17 +200,17 @@ fn requests_that_cannot_be_served_are_refused() {
     for _ in 0..5 {
         network.multicast(1, payload(1_000_000));
     }
-    let refused = network.nodes[&1].log.iter().filter_map(|output| match output {
-        Output::GroupRefused { client, reason } => Some((*client, *reason)),
+    let rejected = network.nodes[&1].log.iter().filter_map(|output| match output {
+        Output::GroupRejected { client, reason } => Some((*client, *reason)),
         _ => None,
     });
     let expected = [
-        (1, RefuseReason::NotJoined),
-        (2, RefuseReason::AlreadyJoined),
-        (1, RefuseReason::TooLarge),
-        (1, RefuseReason::QueueFull),
+        (1, RejectReason::NotJoined),
+        (2, RejectReason::AlreadyJoined),
+        (1, RejectReason::TooLarge),
+        (1, RejectReason::QueueFull),
     ];
-    assert_eq!(refused.collect::<Vec<_>>(), expected);
+    assert_eq!(rejected.collect::<Vec<_>>(), expected);
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn a_large_message_survives_a_membership_change() {
     // when node 3 crashes and comes back
     network.crash(3);
     network.form(&[1, 2]);
-    network.start(3, Votes::Answers);
+    network.start(3, Votes::Responds);
     network.form(&[1, 2, 3]);
     // then the others get it whole, once
     network.run_until("all arrived", |network| [1, 2].iter().all(|id| network.messages(*id).len() == 4));
@@ -314,15 +314,15 @@ fn a_member_that_dies_in_the_middle_of_a_synchronisation_leaves_no_ghost() {
         network.crash(3);
         network.run_until("noticed", |network| network.nodes[&1].stack.status().ring.members.len() == 2);
         network.form(&[1, 2]);
-        // then nobody believes that its process is there
+        // then no node lists its process
         for id in [1, 2] {
             let members = network.nodes[&id].stack.groups().members(&group("g"));
             assert_eq!(members, [member(1, 10), member(2, 20)], "node {id}, moment {moment}");
         }
-        // and both tell the same, whether it was seen to come back or not
-        let told = |id| changes(&network, id).split_off(changes(&network, id).len() - 3);
-        assert_eq!(told(1), told(2), "moment {moment}");
-        was_seen.push(told(1)[1] == (vec![(3, ChangeReason::NodeUp)], vec![]));
+        // and both report the same changes, whether or not it was seen to come back
+        let reported = |id| changes(&network, id).split_off(changes(&network, id).len() - 3);
+        assert_eq!(reported(1), reported(2), "moment {moment}");
+        was_seen.push(reported(1)[1] == (vec![(3, ChangeReason::NodeUp)], vec![]));
     }
     assert!(was_seen.contains(&true) && was_seen.contains(&false), "the moments cover both sides");
 }

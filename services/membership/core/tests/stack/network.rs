@@ -19,14 +19,14 @@ const LATENCY: Duration = Duration::from_micros(100);
 /// The service number of votequorum.
 pub(crate) const VOTEQUORUM: u16 = 5;
 
-/// What an attached service does when a synchronisation begins.
+/// Behaviour of an attached service when a synchronisation starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Votes {
-    /// Nobody is attached.
+    /// No service is attached.
     Absent,
-    /// Answers with its node record.
-    Answers,
-    /// Attached, but never answers.
+    /// Responds with its node record.
+    Responds,
+    /// Attached, but never responds.
     Silent,
 }
 
@@ -122,7 +122,7 @@ impl Network {
     pub(crate) fn form_all(mut self) -> Self {
         let count = self.configured.len() as u32;
         for id in 1..=count {
-            self.start(id, Votes::Answers);
+            self.start(id, Votes::Responds);
         }
         self.form(&(1..=count).collect::<Vec<_>>());
         self
@@ -156,7 +156,7 @@ impl Network {
         self.input(id, Input::Start { stored_ring_seq });
     }
 
-    /// Ends a node without a word. What it told its clients stays in the log.
+    /// Crashes a node. The events delivered to its clients stay in the log.
     pub(crate) fn crash(&mut self, id: u32) -> Node {
         self.nodes.remove(&id).expect("a node that crashes was running")
     }
@@ -194,7 +194,7 @@ impl Network {
             output => {
                 node.log.push(output.clone());
                 if let Output::Service { event: ServiceEvent::SyncStarted { ring, .. }, service } = output
-                    && node.votes == Votes::Answers
+                    && node.votes == Votes::Responds
                 {
                     let messages = vec![nodeinfo(id, 0), nodeinfo(0, 0)];
                     self.input(id, Input::SyncMessages { service, ring, messages });
@@ -300,7 +300,7 @@ impl Network {
         self.input(id, Input::GroupMulticast { client: u64::from(id), payload: payload.into() });
     }
 
-    /// What a client was told.
+    /// The events that a client received.
     pub(crate) fn events(&self, id: u32, client: ClientId) -> Vec<GroupEvent> {
         events(&self.nodes[&id], client)
     }
@@ -310,7 +310,7 @@ impl Network {
         messages(&self.nodes[&id], u64::from(id))
     }
 
-    /// What an attached service was told.
+    /// The events that an attached service received.
     pub(crate) fn service_events(&self, id: u32) -> Vec<ServiceEvent> {
         let event = |output: &Output| match output {
             Output::Service { event, .. } => Some(event.clone()),
@@ -326,7 +326,7 @@ impl Network {
 
 pub(crate) fn events(node: &Node, client: ClientId) -> Vec<GroupEvent> {
     let event = |output: &Output| match output {
-        Output::Group { client: told, event } if *told == client => Some(event.clone()),
+        Output::Group { client: recipient, event } if *recipient == client => Some(event.clone()),
         _ => None,
     };
     node.log.iter().filter_map(event).collect()

@@ -1,5 +1,5 @@
 //! Random crashes, partitions, losses and messages; then the order, the members and the end state
-//! are checked. Each seed is one repeatable story.
+//! are checked. Each seed is one reproducible scenario.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,8 +20,8 @@ const NODES: u32 = 4;
 const SEEDS: u64 = 100;
 const ACTIONS: usize = 60;
 
-/// One story: the network, and which client each node has now.
-struct Story {
+/// One scenario: the network and each node's current client.
+struct Scenario {
     network: Network,
     chance: Chance,
     clients: BTreeMap<u32, ClientId>,
@@ -32,9 +32,9 @@ struct Story {
     vanished: BTreeSet<ClientId>,
 }
 
-impl Story {
+impl Scenario {
     fn new(seed: u64) -> Self {
-        // half of the stories are told where sequence numbers wrap
+        // half of the scenarios run across the sequence number wrap
         let initial_seq = if seed.is_multiple_of(2) { 0 } else { 0xffff_fe00 };
         let mut network = Network::new(NODES).with_initial_seq(initial_seq).form_all();
         network.chance = Chance::new(seed + 1000);
@@ -61,7 +61,7 @@ impl Story {
                 let lived = self.lives.insert(id, Vec::new()).unwrap_or_default();
                 self.past.push((dead, lived));
             }
-            3 | 4 if !is_up => self.network.start(id, Votes::Answers),
+            3 | 4 if !is_up => self.network.start(id, Votes::Responds),
             5 if is_up => self.leave(id),
             6 => self.network.loss = [0, 0, 20, 100][self.chance.below(4) as usize],
             _ if is_up => self.send(id),
@@ -121,7 +121,7 @@ impl Story {
         self.network.heal();
         for id in 1..=NODES {
             if !self.network.nodes.contains_key(&id) {
-                self.network.start(id, Votes::Answers);
+                self.network.start(id, Votes::Responds);
             }
         }
         self.network.form(&(1..=NODES).collect::<Vec<_>>());
@@ -144,7 +144,7 @@ fn numbered(node: &Node, client: ClientId) -> Vec<((RingId, u32), Bytes)> {
     events(node, client).into_iter().filter_map(message).collect()
 }
 
-/// What two clients both got, they got in the same order and at the same place; nothing twice.
+/// Messages that two clients both received have the same order and position, without duplicates.
 #[track_caller]
 fn check_order(lives: &[(&Node, ClientId)]) {
     let stories: Vec<_> = lives.iter().map(|(node, client)| numbered(node, *client)).collect();
@@ -164,7 +164,7 @@ fn check_order(lives: &[(&Node, ClientId)]) {
     }
 }
 
-/// Every membership that a client is told follows from the one before.
+/// Every membership that a client receives follows from the previous one.
 #[track_caller]
 fn check_members(node: &Node, client: ClientId) -> Option<BTreeSet<Member>> {
     let mut view: Option<BTreeSet<Member>> = None;
@@ -174,19 +174,19 @@ fn check_members(node: &Node, client: ClientId) -> Option<BTreeSet<Member>> {
                 view.extend(joined.iter().map(|(member, _)| *member));
                 left.iter().for_each(|(member, _)| assert!(view.remove(member), "{member:?} was not there"));
             }
-            let told: BTreeSet<_> = members.into_iter().collect();
-            assert_eq!(*view.get_or_insert_with(|| told.clone()), told);
+            let reported: BTreeSet<_> = members.into_iter().collect();
+            assert_eq!(*view.get_or_insert_with(|| reported.clone()), reported);
         }
     }
     view
 }
 
-/// What the client of a node got in one regular configuration.
+/// The messages that a node's client received in one regular configuration.
 struct Part {
     ring: RingId,
     numbers: Vec<Bytes>,
     clients: BTreeSet<ClientId>,
-    /// Nobody joined or left meanwhile, so another node's client must have got the same.
+    /// No process joined or left meanwhile, so another node's client must have received the same.
     is_whole: bool,
 }
 
@@ -240,15 +240,15 @@ fn check_agreement(nodes: &[&Node], vanished: &BTreeSet<ClientId>) -> usize {
     compared
 }
 
-fn tell(seed: u64) -> usize {
-    let mut story = Story::new(seed);
+fn run_scenario(seed: u64) -> usize {
+    let mut scenario = Scenario::new(seed);
     for _ in 0..ACTIONS {
-        story.act();
+        scenario.act();
     }
-    story.end();
-    let living: BTreeSet<_> = story.clients.keys().map(|id| member(*id, id * 10)).collect();
-    let all = story.past.iter().map(|(node, clients)| (node, clients.clone()));
-    let now = story.network.nodes.iter().map(|(id, node)| (node, story.lives[id].clone()));
+    scenario.end();
+    let living: BTreeSet<_> = scenario.clients.keys().map(|id| member(*id, id * 10)).collect();
+    let all = scenario.past.iter().map(|(node, clients)| (node, clients.clone()));
+    let now = scenario.network.nodes.iter().map(|(id, node)| (node, scenario.lives[id].clone()));
     let all: Vec<_> = all.chain(now).collect();
     let lives: Vec<_> =
         all.iter().flat_map(|(node, clients)| clients.iter().map(move |client| (*node, *client))).collect();
@@ -256,24 +256,24 @@ fn tell(seed: u64) -> usize {
     for (node, client) in &lives {
         check_members(node, *client);
     }
-    for (id, client) in &story.clients {
-        let node = &story.network.nodes[id];
+    for (id, client) in &scenario.clients {
+        let node = &scenario.network.nodes[id];
         assert_eq!(check_members(node, *client).as_ref(), Some(&living), "node {id}");
         let last: BTreeSet<_> = numbered(node, *client).into_iter().rev().take(4).collect();
         assert_eq!(last.len(), 4, "node {id} got the last messages");
         let table: BTreeSet<_> = node.stack.groups().members(&group("g")).into_iter().collect();
         assert_eq!(table, living, "node {id}");
     }
-    check_agreement(&all.iter().map(|(node, _)| *node).collect::<Vec<_>>(), &story.vanished)
+    check_agreement(&all.iter().map(|(node, _)| *node).collect::<Vec<_>>(), &scenario.vanished)
 }
 
 #[test]
-fn random_stories_end_well() {
+fn random_scenarios_keep_order_and_converge() {
     let mut compared = 0;
     let first = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok());
     for seed in first.map_or(0..SEEDS, |seed| seed..seed + 1) {
-        let told = std::panic::catch_unwind(|| tell(seed));
-        compared += told.unwrap_or_else(|_| panic!("seed {seed} failed"));
+        let result = std::panic::catch_unwind(|| run_scenario(seed));
+        compared += result.unwrap_or_else(|_| panic!("seed {seed} failed"));
     }
     assert!(compared > 20 || first.is_some(), "only {compared} configurations could be compared");
 }

@@ -19,15 +19,15 @@ fn protection(cipher: Cipher, hash: Hash) -> Protection {
 }
 
 #[test]
-fn settings_that_do_not_hold_are_refused_by_name() {
-    let refused = |cipher, hash, length| {
+fn invalid_crypto_settings_are_rejected_with_a_specific_error() {
+    let rejected = |cipher, hash, length| {
         let key = Key::from(vec![1; length]);
         Protection::new(&CryptoConfig { cipher, hash, key }).unwrap_err()
     };
 
-    assert_eq!(refused(Cipher::Aes128, Hash::None, 256), CryptoError::CipherWithoutHash);
-    assert_eq!(refused(Cipher::Aes256, Hash::Sha256, 127), CryptoError::KeyLength { length: 127 });
-    assert_eq!(refused(Cipher::None, Hash::Md5, 4097), CryptoError::KeyLength { length: 4097 });
+    assert_eq!(rejected(Cipher::Aes128, Hash::None, 256), CryptoError::CipherWithoutHash);
+    assert_eq!(rejected(Cipher::Aes256, Hash::Sha256, 127), CryptoError::KeyLength { length: 127 });
+    assert_eq!(rejected(Cipher::None, Hash::Md5, 4097), CryptoError::KeyLength { length: 4097 });
     assert!(Protection::new(&CryptoConfig::default()).unwrap().is_none());
     for length in [128, 4096] {
         let key = Key::from(vec![1; length]);
@@ -112,8 +112,8 @@ fn sizes_are_those_of_the_specification() {
 }
 
 #[test]
-fn authentic_nonsense_is_refused() {
-    // given datagrams that somebody with the key made: no whole blocks, and a padding of 17 or 0
+fn authentic_but_malformed_datagrams_are_rejected() {
+    // given authentic datagrams with a partial block, or a padding of 17 or 0
     let protection = protection(Cipher::Aes256, Hash::Sha256);
     let mac = protection.clone();
     let authentic = |body: &[u8]| {
@@ -143,7 +143,7 @@ fn new_settings_are_accepted_before_and_old_ones_after_the_switch() {
     a.switch().unwrap();
     // then they understand each other
     assert!(passes(&mut a, &b) && passes(&mut b, &a));
-    // and when all is done, the old one is refused
+    // and when all is done, the old one is rejected
     b.switch().unwrap();
     b.drop_old();
     a.drop_old();
@@ -180,7 +180,7 @@ fn each_packet_has_a_salt_of_its_own() {
 
 proptest! {
     #[test]
-    fn what_is_sealed_opens(
+    fn seal_and_open_round_trip(
         packet in prop::collection::vec(any::<u8>(), 1..200),
         cut in any::<prop::sample::Index>(),
         salt in any::<[u8; SALT]>(),

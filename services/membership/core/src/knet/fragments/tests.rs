@@ -1,4 +1,4 @@
-//! Reassembly: any order, duplicates, loss, nonsense; what is kept is bounded.
+//! Reassembly with reordering, duplicates, loss and invalid fragments; memory use is bounded.
 
 use proptest::prelude::*;
 
@@ -59,7 +59,7 @@ fn the_last_piece_may_come_first() {
 }
 
 #[test]
-fn a_fragment_that_does_not_fit_the_others_is_refused() {
+fn a_fragment_that_does_not_fit_the_others_is_rejected() {
     let mut receiver = Receiver::default();
     let fragment = |number, count, length| Fragment { seq: 5, number, count, piece: packet(length, 0) };
     let mut take = |f: Fragment| receiver.take(&f).unwrap();
@@ -82,7 +82,7 @@ fn a_fragment_that_does_not_fit_the_others_is_refused() {
 }
 
 #[test]
-fn a_packet_beyond_the_limit_is_refused_before_it_is_kept() {
+fn a_packet_beyond_the_limit_is_rejected_before_it_is_kept() {
     let mut receiver = Receiver::default();
     let huge = Fragment { seq: 1, number: 1, count: 255, piece: packet(60_000, 0) };
 
@@ -107,7 +107,7 @@ fn late_fragments_of_a_packet_that_was_given_up_are_no_new_packet() {
 }
 
 #[test]
-fn what_one_sender_makes_us_keep_is_bounded() {
+fn reassembly_memory_per_sender_is_bounded() {
     let mut receiver = Receiver::default();
     for seq in 1..=5000 {
         for number in [2, 1] {

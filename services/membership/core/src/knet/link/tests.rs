@@ -142,14 +142,9 @@ fn a_long_spare_link_comes_up_under_the_fast_timers() {
     assert_eq!(taken, [None, Some(false), Some(false), Some(true)]);
 }
 
-/// Advances time, with a pong for each ping that `is_answered` accepts by its number and time. Returns the number of
+/// Advances time, with a pong for each ping that `gets_pong` accepts by its number and time. Returns the number of
 /// pings, or `None` if the link went down.
-fn pings(
-    link: &mut Link,
-    start: Instant,
-    millis: u32,
-    is_answered: impl Fn(u32, u32) -> bool,
-) -> Option<u32> {
+fn pings(link: &mut Link, start: Instant, millis: u32, gets_pong: impl Fn(u32, u32) -> bool) -> Option<u32> {
     let mut pings = 0;
     for at in 0..millis {
         let now = start + at * MS;
@@ -157,7 +152,7 @@ fn pings(
             return None;
         }
         if link.take_ping_due(now) {
-            if is_answered(pings, at) {
+            if gets_pong(pings, at) {
                 link.take_pong(now, Duration::ZERO);
             }
             pings += 1;
@@ -177,7 +172,7 @@ fn the_only_link_is_pinged_seven_times_a_second_and_not_twelve() {
 }
 
 #[test]
-fn only_an_answered_link_begins_a_round_or_joins_one_in_the_second_half_of_its_interval() {
+fn only_a_responsive_link_begins_a_round_or_joins_one_in_the_second_half_of_its_interval() {
     let start = Instant::now();
     let mut link = only(start);
     assert!(link.take_ping_due(start));
@@ -196,7 +191,7 @@ fn only_an_answered_link_begins_a_round_or_joins_one_in_the_second_half_of_its_i
 fn the_only_link_outlasts_nine_lost_pings_and_any_silence_that_the_token_outlasts_but_not_its_timeout() {
     let start = Instant::now();
     let outlasts =
-        |is_answered: &dyn Fn(u32, u32) -> bool| pings(&mut only(start), start, 2000, is_answered).is_some();
+        |gets_pong: &dyn Fn(u32, u32) -> bool| pings(&mut only(start), start, 2000, gets_pong).is_some();
 
     assert!(outlasts(&|number, _| !(2..11).contains(&number)));
     for begin in 1..300 {
@@ -331,7 +326,7 @@ fn a_reduced_path_mtu_is_detected_at_the_next_discovery() {
 }
 
 #[test]
-fn data_that_the_kernel_refuses_lowers_the_mtu_at_once() {
+fn data_that_the_kernel_rejects_lowers_the_mtu_at_once() {
     let start = Instant::now();
     let mut link = up(start);
     link.begin_discovery(start);

@@ -1,4 +1,4 @@
-//! What the assembler makes of packets: our own, cut short, foreign and arbitrary.
+//! Reassembly of our own, truncated, foreign and arbitrary packets.
 
 use proptest::prelude::*;
 
@@ -81,7 +81,7 @@ fn synchronisation_between_two_fragments_does_not_disturb_them() {
 }
 
 #[test]
-fn a_message_that_began_before_nodes_joined_says_so() {
+fn a_message_that_began_before_nodes_joined_is_flagged() {
     let packets = packets(1410, &[body(2000), body(10)]);
     let mut assembler = Assembler::default();
     assembler.accept(node(1), Phase::Normal, &packets[0]);
@@ -112,7 +112,7 @@ fn two_originators_do_not_mix() {
 
 proptest! {
     #[test]
-    fn what_was_packed_is_assembled(
+    fn packing_and_reassembly_round_trip(
         payload_max in prop_oneof![Just(1410usize), Just(65_446), 80..3000usize],
         lengths in proptest::collection::vec(prop_oneof![0..100usize, 1390..1415usize, 0..20_000usize], 1..20),
     ) {

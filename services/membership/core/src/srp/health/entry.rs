@@ -99,7 +99,7 @@ impl Ring {
         };
         let (members, newcomers): (BTreeSet<_>, BTreeSet<_>) =
             recovery.members.iter().partition(|&&node| recovery.is_transitional(node));
-        // Without quarantine, probes still tell a starved node from a distant one.
+        // Without quarantine, probes still distinguish a starved node from a distant one.
         let probes_suffice = recovery.members.iter().all(|&node| self.supports_probes(node))
             && (self.may_quarantine() || self.pace.transit <= ENTRY_MAX / 2);
         if newcomers.is_empty() || probes_suffice || !self.can_defer(&members) {

@@ -1,4 +1,4 @@
-//! Probes on the wire, and the mark of a node that answers them.
+//! Wire format of probes, and the marker of a node that supports them.
 //!
 //! | offset | size | field |
 //! |---:|---:|---|

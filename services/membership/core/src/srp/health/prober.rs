@@ -23,8 +23,8 @@ pub(super) struct Peer {
     pub(super) delay: Option<Delay>,
     /// The round trip to its successor, as it last reported.
     pub(super) to_successor: Duration,
-    /// When the latest ping that it has answered was sent.
-    answered: Option<Instant>,
+    /// Send time of the latest ping that the peer has acknowledged.
+    last_acked: Option<Instant>,
 }
 
 /// One ping to all peers.
@@ -69,8 +69,8 @@ impl Prober {
     /// The round trip of a pong; `None` if it is duplicated, reordered or too old.
     pub(super) fn measure(&mut self, now: Instant, from: NodeId, number: u32) -> Option<Duration> {
         let &(_, sent) = self.sent.iter().rev().find(|(ping, _)| *ping == number)?;
-        let peer = self.peers.get_mut(&from).filter(|peer| peer.answered < Some(sent))?;
-        peer.answered = Some(sent);
+        let peer = self.peers.get_mut(&from).filter(|peer| peer.last_acked < Some(sent))?;
+        peer.last_acked = Some(sent);
         Some(now - sent)
     }
 
@@ -86,7 +86,7 @@ impl Prober {
         }
     }
 
-    /// Counts the latest `probes` to these nodes as answered, and those in flight too.
+    /// Counts the latest `probes` to these nodes, and those in flight, as acknowledged.
     pub(super) fn forgive(&mut self, nodes: &BTreeSet<NodeId>, probes: u32) {
         for node in nodes {
             self.peers.entry(*node).and_modify(|peer| peer.record.forgive(probes));

@@ -18,7 +18,7 @@ impl Record {
         self.count = (self.count + 1).min(WINDOW);
     }
 
-    /// Counts the latest `probes` as answered.
+    /// Counts the latest `probes` as acknowledged.
     pub(super) fn forgive(&mut self, probes: u32) {
         self.missed &= u16::MAX.checked_shl(probes).unwrap_or(0);
     }

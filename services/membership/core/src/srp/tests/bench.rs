@@ -31,7 +31,7 @@ pub(super) struct Bench {
     pub(super) rings: BTreeMap<u32, Ring>,
     pub(super) wire: Vec<(u32, Packet)>,
     pub(super) outputs: BTreeMap<u32, Vec<Output>>,
-    /// Answer [`Output::StoreRingSeq`] at once.
+    /// Complete [`Output::StoreRingSeq`] immediately.
     pub(super) stores: bool,
     mail: VecDeque<(u32, Bytes)>,
 }
@@ -132,7 +132,7 @@ impl Bench {
         panic!("it never came to that");
     }
 
-    /// The process of a node ends and begins anew.
+    /// Restarts a node's process.
     pub(super) fn restart(&mut self, node: u32, stored_ring_seq: u64) {
         self.rings.insert(node, Ring::new(id(node), Params::default(), 1));
         self.input(node, Input::Start { stored_ring_seq });
@@ -163,7 +163,7 @@ impl Bench {
         self.rings[&node].status().ring
     }
 
-    /// What a node sent since the last call, as packets.
+    /// The packets that a node sent since the last call.
     pub(super) fn sent(&mut self) -> Vec<Packet> {
         self.wire.drain(..).map(|(_, packet)| packet).collect()
     }

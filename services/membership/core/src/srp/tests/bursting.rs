@@ -34,7 +34,7 @@ fn loaded(extensions: Extensions, packets: usize) -> Bench {
     bench
 }
 
-/// A token that says that all is well, but for `change`, comes to node 2: messages sent before and behind it.
+/// Passes a healthy token, modified by `change`, to node 2. Returns the messages sent before and after it.
 fn visit(bench: &mut Bench, change: impl FnOnce(&mut OrfToken)) -> (usize, usize) {
     let last = bench.sent().into_iter().find_map(|packet| match packet {
         Packet::OrfToken(token) => Some(token),
@@ -52,7 +52,7 @@ fn visits<const N: usize>(bench: &mut Bench) -> [usize; N] {
     std::array::from_fn(|_| visit(bench, |_| {}).0)
 }
 
-fn ask_for_last(token: &mut OrfToken) {
+fn request_last(token: &mut OrfToken) {
     token.rtr.push(RtrItem { ring_id: token.ring_id, seq: token.seq });
 }
 
@@ -73,7 +73,7 @@ fn the_token_leaves_early_only_if_negotiated_on_a_long_visit_with_a_waiting_send
 fn retransmissions_are_sent_before_the_token() {
     let mut bench = loaded(EARLY, 100);
     visit(&mut bench, |_| {});
-    assert_eq!(visit(&mut bench, ask_for_last), (5, 12));
+    assert_eq!(visit(&mut bench, request_last), (5, 12));
     assert!(matches!(&bench.sent()[0], Packet::Mcast(mcast) if mcast.seq == 17));
 }
 
@@ -104,7 +104,7 @@ fn visits_grow_to_a_share_of_the_smallest_buffer() {
 fn a_request_a_lagging_aru_and_a_long_rotation_each_halve_the_extra_packets() {
     let mut bench = loaded(WIDE, 1000);
     assert_eq!(visits(&mut bench), [17, 23, 29, 35]);
-    assert_eq!(visit(&mut bench, ask_for_last).0, 17 + 12);
+    assert_eq!(visit(&mut bench, request_last).0, 17 + 12);
     assert_eq!(visit(&mut bench, |token| token.aru = 20).0, 17 + 6);
     bench.now += ms(21);
     assert_eq!(visits(&mut bench), [17 + 3, 17 + 3, 17 + 9]);

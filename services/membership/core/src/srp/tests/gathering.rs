@@ -67,7 +67,7 @@ fn join_that_adds_nothing_changes_nothing() {
 }
 
 #[test]
-fn failed_list_of_a_stranger_is_not_believed() {
+fn failed_list_of_a_non_member_is_ignored() {
     let mut bench = gathering();
 
     bench.packet(2, &join(3, 9, &[1, 2, 3], &[1]));
@@ -271,12 +271,12 @@ fn operational_node_ignores_joins_that_exclude_it_or_are_old() {
 }
 
 #[test]
-fn foreign_message_makes_its_sender_somebody_to_gather_with() {
+fn foreign_message_adds_its_sender_to_the_gather() {
     let mut bench = Bench::operational(&[1, 2]);
-    let mut stranger = bench.ring_id(2);
-    stranger.rep = 7;
+    let mut foreign_ring = bench.ring_id(2);
+    foreign_ring.rep = 7;
 
-    bench.packet(2, &Packet::Mcast(mcast(7, stranger, 1, "")));
+    bench.packet(2, &Packet::Mcast(mcast(7, foreign_ring, 1, "")));
 
     assert_eq!(bench.state(2), StateName::Gather);
     assert!(bench.rings[&2].status().gathering.contains(&id(7)));

@@ -1,4 +1,4 @@
-//! The token stays where it was used, and nobody waits for it. No time passes here unless a test says so.
+//! The token stays at the last sender without delaying other nodes. Time only advances explicitly.
 
 use bytes::Bytes;
 

@@ -280,7 +280,7 @@ fn message_of_the_normal_phase_waits_for_the_end_of_the_transition() {
 }
 
 #[test]
-fn message_beyond_the_queue_is_refused_and_counted() {
+fn message_beyond_the_queue_is_rejected_and_counted() {
     let mut bench = Bench::new(&[1]);
     let most = bench.rings[&1].queue_room(Phase::Normal);
     bench.input(1, Input::Start { stored_ring_seq: 0 });
@@ -296,12 +296,12 @@ fn message_beyond_the_queue_is_refused_and_counted() {
 #[test]
 fn a_message_whose_originator_is_no_member_of_its_ring_is_dropped() {
     let (mut bench, token) = second_of_two();
-    let mut forged = mcast(1, token.ring_id, token.seq + 1, "in the name of a stranger");
+    let mut forged = mcast(1, token.ring_id, token.seq + 1, "in the name of a non-member");
     forged.nodeid = id(77);
-    let stranger = mcast(77, token.ring_id, token.seq + 1, "of a stranger");
+    let from_non_member = mcast(77, token.ring_id, token.seq + 1, "of a non-member");
 
     bench.packet(2, &Packet::Mcast(forged));
-    bench.packet(2, &Packet::Mcast(stranger));
+    bench.packet(2, &Packet::Mcast(from_non_member));
 
     assert_eq!(bench.state(2), StateName::Operational);
     assert_eq!(bench.rings[&2].stats().dropped(Drop::ForeignMessage), 2);

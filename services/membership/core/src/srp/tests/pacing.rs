@@ -1,4 +1,4 @@
-//! Which timers are in force: the configured ones and the fast ones.
+//! Switching between the configured and the fast timers.
 
 use quorate_types::RingId;
 
@@ -41,7 +41,7 @@ fn a_ring_that_agreed_misses_its_token_after_the_fast_timeout() {
     bench.lose();
     // when the token is with the dead node
     bench.pass(fast().token + ms(1));
-    // then the others gather, with the patience of the fast ring
+    // then the others gather, with the timeouts of the fast ring
     assert_eq!((bench.state(1), pace(&bench, 1)), (StateName::Gather, fast()));
 }
 

@@ -53,7 +53,7 @@ fn the_delay_starts_with_the_second_failure_doubles_up_to_a_limit_and_is_forgott
 }
 
 #[test]
-fn a_ring_without_a_majority_ignores_nobody() {
+fn a_ring_without_a_majority_ignores_no_node() {
     let mut bench = two_of(4);
 
     assert!((0..4).all(|_| node_3_fails(&mut bench) == 0));

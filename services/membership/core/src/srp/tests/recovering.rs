@@ -120,7 +120,7 @@ fn fourth_quiet_visit_installs_the_ring() {
 }
 
 #[test]
-fn token_whose_aru_a_stranger_holds_down_is_dropped() {
+fn token_whose_aru_a_non_member_holds_down_is_dropped() {
     let (mut bench, _) = recovering();
     let mut held = token(2, bench.ring_id(1), 0, 1, u32::MAX);
     held.aru_addr = 7;
@@ -212,7 +212,7 @@ fn member_that_lacks_a_message_gets_it_before_the_ring_changes() {
 
 /// Found by seed 16227 of the simulator.
 #[test]
-fn who_is_left_alone_in_a_recovery_that_another_completed_delivers_what_that_one_did() {
+fn node_isolated_in_recovery_delivers_the_same_as_the_node_that_completed_it() {
     // given: a message of each survivor behind one that only the lost node had
     let mut bench = Bench::operational(&[1, 2, 3]);
     let (ring, seq) = (bench.ring_id(1), bench.rings[&1].status().high_seq_received);

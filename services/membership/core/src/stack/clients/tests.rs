@@ -121,8 +121,8 @@ fn a_pid_can_be_used_again_while_its_leave_is_on_the_way() {
 #[test]
 fn a_second_client_with_the_same_pid_is_rejected() {
     let (mut clients, _) = joined(Guarantee::Agreed);
-    assert_eq!(clients.join(8, 70, group(), Guarantee::Agreed), Err(RefuseReason::AlreadyJoined));
-    assert_eq!(clients.join(7, 71, group(), Guarantee::Agreed), Err(RefuseReason::AlreadyJoined));
+    assert_eq!(clients.join(8, 70, group(), Guarantee::Agreed), Err(RejectReason::AlreadyJoined));
+    assert_eq!(clients.join(7, 71, group(), Guarantee::Agreed), Err(RejectReason::AlreadyJoined));
     assert_eq!(clients.join(8, 71, group(), Guarantee::Agreed), Ok(()));
 }
 
@@ -150,7 +150,7 @@ fn a_message_that_is_safe_already_is_delivered_at_once() {
 }
 
 #[test]
-fn what_is_not_safe_follows_the_transitional_configuration() {
+fn messages_not_yet_safe_follow_the_transitional_configuration() {
     let (mut clients, mut out) = joined(Guarantee::Safe);
     clients.safe_up_to(at(1), &mut out);
     out.clear();
