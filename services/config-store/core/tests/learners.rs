@@ -151,6 +151,56 @@ fn without_a_reachable_gateway_the_snapshot_comes_through_the_ring() {
     assert!(ring_bytes(&world) - sent > 20 * FILE_BYTES);
 }
 
+/// Node 7 of seven has lost its disk, and its next two sources hang: before or after they open their snapshots.
+fn time_with_two_hung_sources(after_opening: bool) -> Duration {
+    let mut world = synced(7);
+    write_files(&mut world, 2, 1);
+    world.calls = Calls::Held;
+    wipe(&mut world, 7);
+    let source = |world: &World| world.replica(node(7)).catch_up_progress().unwrap().source;
+    let (first, started) = (source(&world), world.now);
+    let next = [1, 2].map(|step| node((first.get() + step - 1) % 6 + 1));
+    if !after_opening {
+        next.iter().for_each(|id| world.machines.get_mut(id).unwrap().stopped = true);
+    }
+    world.calls = Calls::Failing;
+    world.fetch(node(7));
+    world.calls = Calls::Held;
+    world.drain();
+    assert_eq!(source(&world), next[0]);
+    while next.contains(&source(&world)) && world.now - started < Duration::from_secs(60) {
+        world.pass(Duration::from_millis(100));
+        world.drain();
+    }
+    world.calls = Calls::Answered;
+    world.drain();
+    assert_eq!(world.replica(node(7)).state(), State::Synced);
+    world.now - started
+}
+
+#[test]
+fn two_hung_sources_cost_a_learner_at_most_half_of_an_ha_lease() {
+    let times = [false, true].map(time_with_two_hung_sources);
+    assert_eq!(times, [2, 5].map(Duration::from_secs));
+}
+
+#[test]
+fn on_a_slow_ring_a_source_has_three_times_the_delivery_time_of_the_request() {
+    let mut world = with_learner(3);
+    let source = |world: &World| world.replica(node(3)).catch_up_progress().unwrap().source;
+    world.calls = Calls::Failing;
+    world.fetch(node(3));
+    world.calls = Calls::Held;
+    let asked = source(&world);
+    world.machines.get_mut(&asked).unwrap().stopped = true;
+    world.pass(Duration::from_secs(2));
+    world.drain();
+    world.pass(Duration::from_millis(5900));
+    assert_eq!(source(&world), asked);
+    world.pass(Duration::from_millis(100));
+    assert_ne!(source(&world), asked);
+}
+
 #[test]
 fn a_learner_behind_a_slow_link_waits_longer_and_stays_off_the_ring() {
     let mut world = with_learner(3);

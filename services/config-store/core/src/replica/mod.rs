@@ -513,7 +513,7 @@ impl Replica {
                 self.member_state(now, from, round, state, Announcement::from_serial(serial));
             }
             Message::SyncRequest => self.sync_request(now, from),
-            Message::Fetch { to, request } => self.fetch_message(from, to, request),
+            Message::Fetch { to, request } => self.fetch_message(now, from, to, request),
             Message::Fetched { to, response } if to == self.settings.node => self.fetched(now, response),
             Message::Fetched { .. } => {}
             Message::Operation { .. }

@@ -2,6 +2,8 @@
 //!
 //! A snapshot shares its contents with the live tree. There is at most one per learner, and none outlives the epoch.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use quorate_types::NodeId;
 
@@ -46,7 +48,7 @@ impl Replica {
     }
 
     /// Handles a request delivered by the group, at the same position in the total order for all members.
-    pub(super) fn fetch_message(&mut self, from: NodeId, to: NodeId, request: Bytes) {
+    pub(super) fn fetch_message(&mut self, now: Instant, from: NodeId, to: NodeId, request: Bytes) {
         let Some(request) = Request::decode(request).ok().filter(|request| request.learner == from) else {
             return self.stats.messages_malformed += 1;
         };
@@ -56,7 +58,7 @@ impl Replica {
             active.snapshots.remove(&from);
         }
         let chunk = match request.query {
-            Query::Open { .. } if from == me => return self.snapshot_taken(transfer),
+            Query::Open { .. } if from == me => return self.snapshot_taken(now, transfer),
             Query::Close => return,
             _ if to != me => return,
             Query::Open { epoch, sums } => self.open_snapshot(from, transfer, epoch, &sums),

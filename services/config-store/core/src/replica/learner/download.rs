@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use quorate_types::NodeId;
@@ -34,6 +34,10 @@ pub(super) struct Difference {
 pub(super) struct Download {
     pub(super) id: u64,
     pub(super) source: NodeId,
+    /// When the snapshot was requested.
+    pub(super) requested: Instant,
+    /// The shortest timeout of a response through the ring, once that request is delivered.
+    pub(super) ring_timeout: Duration,
     /// When the outstanding request times out.
     pub(super) deadline: Option<Instant>,
     /// From the place in the order at which the snapshot is taken.
@@ -47,10 +51,12 @@ pub(super) struct Download {
 
 impl Download {
     /// A transfer whose first request is outstanding.
-    pub(super) fn new(id: u64, source: NodeId, deadline: Instant) -> Self {
+    pub(super) fn new(id: u64, source: NodeId, requested: Instant, deadline: Instant) -> Self {
         Self {
             id,
             source,
+            requested,
+            ring_timeout: Duration::ZERO,
             deadline: Some(deadline),
             backlog: None,
             header: None,

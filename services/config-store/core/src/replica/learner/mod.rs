@@ -31,9 +31,15 @@ use crate::{
     transfer::bucket_sums,
 };
 
-/// How long a source has for one response; twice as long after each timeout, because the link may be slow.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(80);
+/// How long a source has to open a snapshot, from the delivery of the request, by the number of earlier timeouts. The first two are
+/// attributed to hung sources, and must leave the node its HA lease.
+const OPEN_TIMEOUTS_MS: &[u64] = &[1000, 1000, 2000, 4000, 8000, 16_000, 32_000, 64_000];
+/// The same for a piece. After two timeouts, the link is probably slow. The first exceeds the driver's timeout for connecting.
+const PIECE_TIMEOUTS_MS: &[u64] = &[2500, 2500, 20_000, 40_000, 80_000];
+/// A response through the ring gets at least this many times as long as the delivery of the request for the snapshot took.
+const RING_DELIVERIES: u32 = 3;
+/// The longest wait for the ring.
+const RING_TIMEOUT_MAX: Duration = Duration::from_secs(80);
 /// After this many failed point-to-point calls in a row, the snapshot comes through the group.
 const DIRECT_FAILURES_MAX: u32 = 2;
 /// After this many failed transfers without a new entry, the learner requests a round.
@@ -55,7 +61,8 @@ pub(super) struct Learner {
     download: Option<Download>,
     /// Selects the source among the participants.
     turn: usize,
-    timeout: Duration,
+    /// How many requests have timed out.
+    timeouts: usize,
     failures: u32,
     direct_failures: u32,
 }
@@ -63,6 +70,10 @@ pub(super) struct Learner {
 impl Learner {
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.download.as_ref()?.deadline
+    }
+
+    fn timeout(&self, schedule_ms: &[u64]) -> Duration {
+        Duration::from_millis(schedule_ms[self.timeouts.min(schedule_ms.len() - 1)])
     }
 
     fn is_direct(&self) -> bool {
@@ -126,7 +137,7 @@ impl Replica {
             reports: BTreeMap::new(),
             download: None,
             turn: self.settings.node.get() as usize,
-            timeout: RESPONSE_TIMEOUT,
+            timeouts: 0,
             failures: 0,
             direct_failures: 0,
         }));
@@ -137,16 +148,16 @@ impl Replica {
         if let Phase::Learning(learner) = &mut self.phase
             && learner.deadline().is_some_and(|deadline| deadline <= now)
         {
-            learner.timeout = (learner.timeout * 2).min(RESPONSE_TIMEOUT_MAX);
+            learner.timeouts = learner.timeouts.saturating_add(1);
             self.download_failed(now, "the source did not respond");
         }
         let Phase::Learning(learner) = &mut self.phase else { return };
-        let is_direct = learner.is_direct();
+        let (is_direct, timeout) = (learner.is_direct(), learner.timeout(PIECE_TIMEOUTS_MS));
         let Some(download) = &mut learner.download else { return self.open_download(now) };
         if download.deadline.is_some() || !self.staging.has_room() {
             return;
         }
-        download.deadline = Some(now + learner.timeout);
+        download.deadline = Some(now + if is_direct { timeout } else { timeout.max(download.ring_timeout) });
         let (peer, transfer) = (download.source, download.id);
         let request =
             Request { learner: self.settings.node, transfer, query: download.next_query() }.encode();
@@ -167,17 +178,21 @@ impl Replica {
         let transfer = self.settings.incarnation.wrapping_add(self.transfers);
         let sums = if learner.compares_all { Vec::new() } else { bucket_sums(&self.tree) };
         let query = Query::Open { epoch: learner.start.epoch, sums };
-        learner.download = Some(Download::new(transfer, source, now + learner.timeout));
+        // Until the request is delivered, the source is not at fault, and another request would only wait behind this one.
+        learner.download = Some(Download::new(transfer, source, now, now + RING_TIMEOUT_MAX));
         let request = Request { learner: self.settings.node, transfer, query }.encode();
         self.send_control(Message::Fetch { to: source, request });
     }
 
     /// The group has delivered this replica's request for a snapshot: operations from here on are not in it.
-    pub(super) fn snapshot_taken(&mut self, transfer: u64) {
-        if let Phase::Learning(learner) = &mut self.phase
-            && let Some(download) = learner.download.as_mut().filter(|download| download.id == transfer)
-        {
+    pub(super) fn snapshot_taken(&mut self, now: Instant, transfer: u64) {
+        let Phase::Learning(learner) = &mut self.phase else { return };
+        let timeout = learner.timeout(OPEN_TIMEOUTS_MS);
+        if let Some(download) = learner.download.as_mut().filter(|download| download.id == transfer) {
             download.backlog = Some(Backlog::default());
+            download.ring_timeout =
+                (now.saturating_duration_since(download.requested) * RING_DELIVERIES).min(RING_TIMEOUT_MAX);
+            download.deadline = Some(now + timeout.max(download.ring_timeout));
         }
     }
 
