@@ -72,14 +72,15 @@ impl Committer {
         self.replica.barrier(deadline).await
     }
 
-    /// Performs a transaction.
+    /// Performs a transaction. See [`config_store_core::OperationRequest::sync_deadline`].
     pub(crate) async fn transact(
         &self,
         operation: Operation,
         context: WriteContext<'_>,
+        sync_deadline: Option<Instant>,
     ) -> Result<(Applied, Vec<Change>), Error> {
         let (write, span) = self.prepared(operation, context).await?;
-        self.replica.transact(write).instrument(span).await
+        self.replica.transact(Write { sync_deadline, ..write }).instrument(span).await
     }
 
     /// Validates a write and starts the span whose context is propagated to every node.
@@ -95,7 +96,7 @@ impl Committer {
         self.check_conf(&operation, deadline).await?;
         let span = tracing::info_span!("config.commit", otel.kind = "producer", operation = operation.name(), path = %operation.path());
         let trace = trace_context::of(&span).and_then(|text| convert::trace_context(&text));
-        Ok((Write { id, operation, caller: caller.to_owned(), trace, deadline }, span))
+        Ok((Write { id, operation, caller: caller.to_owned(), trace, deadline, sync_deadline: None }, span))
     }
 
     /// The content that an operation would give a file.

@@ -219,6 +219,7 @@ mod tests {
         replica.handle_input(Instant::now(), Input::LocalMode(true));
         for (number, operation) in (1..).zip(writes) {
             let request = OperationRequest {
+                sync_deadline: None,
                 id: RequestId([number; 16]),
                 mtime: 0,
                 trace: None,

@@ -81,7 +81,7 @@ impl Conflicts {
 
     async fn commit(&self, transaction: Transaction, caller: &str) -> Result<(), Error> {
         let context = WriteContext { id: fresh_id(), deadline: Instant::now() + TIMEOUT, caller };
-        self.committer.transact(Operation::Transaction(transaction), context).await.map(drop)
+        self.committer.transact(Operation::Transaction(transaction), context, None).await.map(drop)
     }
 
     async fn read(&self, number: u64) -> Result<UndoneChanges, Error> {

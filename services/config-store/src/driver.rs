@@ -283,6 +283,7 @@ impl Driver {
         }
         let handle = self.next_handle(pending);
         let request = OperationRequest {
+            sync_deadline: write.sync_deadline,
             id: write.id,
             mtime: clock::now() as u32,
             trace: write.trace,

@@ -316,7 +316,10 @@ impl ConfigService for Grpc {
         let context = WriteContext { id: request_id(&request.request_id)?, deadline, caller: &caller };
         let operation = transact::operation(request.operations, &self.links)?;
         let operation = self.authorize(access, operation)?;
-        let (applied, changes) = self.committer.transact(operation, context).await?;
+        let sync_timeout =
+            Some(Duration::from_millis(request.sync_timeout_ms.into())).filter(|it| !it.is_zero());
+        let sync_deadline = sync_timeout.map(|timeout| Instant::now() + timeout);
+        let (applied, changes) = self.committer.transact(operation, context, sync_deadline).await?;
         Ok(Response::new(TransactResponse { version: applied.version, changes }))
     }
 

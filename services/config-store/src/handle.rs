@@ -31,6 +31,7 @@ pub(crate) struct Write {
     pub(crate) caller: String,
     pub(crate) trace: Option<TraceContext>,
     pub(crate) deadline: Instant,
+    pub(crate) sync_deadline: Option<Instant>,
 }
 
 /// A request to the driver.

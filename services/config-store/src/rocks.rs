@@ -575,6 +575,7 @@ mod tests {
             content: Bytes::from_static(content.as_bytes()),
         };
         let request = OperationRequest {
+            sync_deadline: None,
             id: RequestId(rand::random()),
             mtime: 5,
             trace: None,

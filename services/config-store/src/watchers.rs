@@ -266,7 +266,8 @@ mod tests {
         for (handle, name) in (1..).zip(names) {
             let operation = Operation::Mkdir { path: name.parse().expect("a path") };
             let (id, extensions) = (RequestId([handle as u8; 16]), Default::default());
-            let request = OperationRequest { id, mtime: 0, trace: None, extensions, operation };
+            let request =
+                OperationRequest { sync_deadline: None, id, mtime: 0, trace: None, extensions, operation };
             let deadline = now + std::time::Duration::from_secs(1);
             replica.handle_input(now, Input::Request { handle, request, deadline });
             while let Some(output) = replica.poll_output() {

@@ -351,18 +351,24 @@ impl Driver {
         }
         // The guards must see a renewal's restrictions before a manager can.
         let may_write = !self.lease_is_unpublished;
-        let timeout = times::renewal_timeout(self.lifetime, self.agent.lease().left(since_boot()));
+        let left = self.agent.lease().left(since_boot());
+        let timeout = times::renewal_timeout(self.lifetime, left);
+        let sync_timeout = times::renewal_sync_timeout(self.lifetime, left);
         let (store, completion_sender) =
             (self.store.with_write_timeout(timeout), self.completion_sender.clone());
         let (path, attempt) = (agent_path(&self.inputs.name), self.failed_renewals + 1);
         tokio::spawn(async move {
-            let written = if may_write { write(&store, &edit, attempt).await } else { WriteResult::Unknown };
+            let (written, is_unsent) = if may_write {
+                write(&store, &edit, sync_timeout, attempt).await
+            } else {
+                (WriteResult::Unknown, false)
+            };
             let mut own_file = None;
             if !matches!(written, WriteResult::Acknowledged(_)) {
                 own_file = store.read(&path).await.ok().flatten();
                 let has_cause = |expected| own_file.as_ref().is_some_and(|file| file.version > expected);
-                // A conflict with a version that is now known is retried at once.
-                if !matches!(edit, Edit::Put { expected, .. } if has_cause(expected)) {
+                // An unsent renewal is replaced at once, and so is one that conflicts with a version that is now known.
+                if !is_unsent && !matches!(edit, Edit::Put { expected, .. } if has_cause(expected)) {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
@@ -461,21 +467,23 @@ impl Driver {
     }
 }
 
-async fn write(store: &Store, edit: &Edit, attempt: u64) -> WriteResult {
-    match store.transact(std::slice::from_ref(edit)).await {
-        Ok(version) => WriteResult::Acknowledged(version),
+/// Also returns whether the renewal has timed out unsent.
+async fn write(store: &Store, edit: &Edit, sync_timeout: Duration, attempt: u64) -> (WriteResult, bool) {
+    match store.transact_promptly(std::slice::from_ref(edit), sync_timeout).await {
+        Ok(version) => (WriteResult::Acknowledged(version), false),
         Err(error) => {
-            // An outage fails two renewals per second, for as long as it lasts.
+            // An outage fails up to two renewals per second, for as long as it lasts.
             if attempt.is_power_of_two() {
                 tracing::warn!(reason = %error, attempt, "lease renewal failed");
             }
-            if error.is_conflict() {
+            let result = if error.is_conflict() {
                 WriteResult::Conflict
             } else if error.is_lack_of_room() {
                 WriteResult::NoRoom
             } else {
                 WriteResult::Unknown
-            }
+            };
+            (result, error.is_unsent())
         }
     }
 }

@@ -58,6 +58,11 @@ impl Error {
         matches!(self, Self::Upstream(error) if error.status().code() == Code::ResourceExhausted)
     }
 
+    /// Whether a write has timed out unsent, because the replicas are synchronizing.
+    pub(crate) fn is_unsent(&self) -> bool {
+        matches!(self, Self::Upstream(error) if status::reason_of(error.status()) == Some(Reason::Synchronising))
+    }
+
     /// Whether a transaction lost against a concurrent write. It was not applied.
     pub(crate) fn is_conflict(&self) -> bool {
         use quorate_client::ErrorKind::{AlreadyExists, NotFound, VersionMismatch};

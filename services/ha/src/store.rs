@@ -68,6 +68,11 @@ impl Store {
 
     /// Applies the edits atomically. Returns the new version of the last changed file.
     pub(crate) async fn transact(&self, edits: &[Edit]) -> Result<u64> {
+        self.transact_promptly(edits, Duration::ZERO).await
+    }
+
+    /// See [`ConfigStore::transact_promptly`].
+    pub(crate) async fn transact_promptly(&self, edits: &[Edit], sync_timeout: Duration) -> Result<u64> {
         let mut transaction = Transaction::default();
         let mut parents = BTreeSet::new();
         for edit in edits {
@@ -84,18 +89,14 @@ impl Store {
                 Edit::Check { path, expected } => transaction.check(path, expected),
             }
         }
-        let response = self.client.transact(transaction).await?;
+        let response = self.client.transact_promptly(transaction, sync_timeout).await?;
         let changed = response.changes.last().and_then(|change| change.entry.as_ref());
         Ok(changed.map_or(response.version, |entry| entry.version))
     }
 
     /// The kind of a guest; `None` if it exists on no node.
     pub(crate) async fn guest_kind(&self, sid: Sid) -> Result<Option<GuestKind>> {
-        let guests = self.client.guests().await?;
-        Ok(guests
-            .iter()
-            .find(|guest| guest.vmid == sid.vmid())
-            .map(|guest| GuestKind::of_index(&guest.r#type)))
+        Ok(self.client.guest(sid.vmid()).await?.map(|guest| GuestKind::of_index(&guest.r#type)))
     }
 
     /// Appends to the cluster log, best effort.

@@ -167,6 +167,7 @@ impl<'a, 'b> Harness<'a, 'b> {
             }
         };
         let request = OperationRequest {
+            sync_deadline: None,
             id: RequestId([self.feed.byte(); 16]),
             mtime: 1,
             trace: None,

@@ -116,6 +116,8 @@ pub enum Mutation {
     IgnoreReadmission,
     /// had abandons a renewal that could still save the lease.
     RetryRenewalEarly,
+    /// had lets a renewal age in configd's queue while the replicas synchronize.
+    KeepUnsentRenewal,
     /// After an outage, the manager does not wait for the nodes that return last.
     NoGrace,
     /// had counts a start without its storage as failed.
@@ -146,7 +148,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 67] = [
+    pub const ALL: [Self; 68] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -201,6 +203,7 @@ impl Mutation {
         Self::IgnoreUnsynced,
         Self::IgnoreReadmission,
         Self::RetryRenewalEarly,
+        Self::KeepUnsentRenewal,
         Self::NoGrace,
         Self::GiveUpOnStorage,
         Self::DropExemptions,

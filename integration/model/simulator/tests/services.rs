@@ -79,6 +79,16 @@ fn a_renewal_that_takes_most_of_the_lease_saves_it_unless_it_is_retried() {
     assert!(a_stall_suspends(Some(Mutation::RetryRenewalEarly)).contains(&true));
 }
 
+#[test]
+fn a_second_stall_keeps_the_lease_unless_the_renewal_has_aged_unsent() {
+    let ms = Duration::from_millis;
+    let suspends = |mutation| {
+        [0, 500, 1000, 1500].map(|delay| stall::run_twice(ms(delay), ms(6000), mutation).violation.is_some())
+    };
+    assert_eq!(suspends(None), [false; 4]);
+    assert!(suspends(Some(Mutation::KeepUnsentRenewal)).contains(&true));
+}
+
 /// Fails unless even the quick sweep has a case for each of the three nodes at each of these steps.
 #[track_caller]
 fn sweeps(story: Story, prefix: &str, expected: &[&str]) {

@@ -1,5 +1,7 @@
 //! A node with an empty store catches up as a learner, while the others go on writing.
 
+use std::time::Duration;
+
 use cluster_tests::{
     Lab, cli,
     metrics::Page,
@@ -11,7 +13,10 @@ use nix::{
     unistd::Pid,
 };
 use playground::Node;
+use quorate_client::{ConfigStore, Transaction};
+use quorate_daemon::status::reason_of;
 use quorate_proto::config::v1::get_status_response::State;
+use quorate_types::Reason;
 
 /// Three nodes with 4 MB in the store; the third is stopped, and its store is deleted.
 async fn with_wiped_node() -> Lab {
@@ -74,11 +79,21 @@ async fn a_learner_shows_its_progress_and_uses_the_ring_while_the_gateways_hang(
     sources.iter().for_each(|node| signal_gateway(node, Signal::SIGSTOP));
 
     lab.node(3).start().await.expect("the node starts");
-    let status = wait::until("the learner's progress", async || {
+    let progress = wait::until("the learner's progress", async || {
         let status = cli::pvecm(lab.node(3), &["cfg", "status"]).await.out;
         if status.contains("Catching up:      comparing with node") { Ok(status) } else { Err(status) }
-    })
-    .await;
+    });
+    // Such as the renewal of an HA lease. Other writes wait until the learner is in sync.
+    let withdrawn = wait::until("a write to time out unsent", async || {
+        let mut transaction = Transaction::default();
+        transaction.put("withdrawn", "x", None);
+        let store = ConfigStore::local(lab.node(3).root());
+        match store.transact_promptly(transaction, Duration::from_millis(1)).await {
+            Err(error) if reason_of(error.status()) == Some(Reason::Synchronising) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    let (status, ()) = tokio::join!(progress, withdrawn);
     assert!(status.contains("this replica is catching up; the other nodes are writable"), "{status}");
     cli::put(lab.node(3), "after", "x").await;
 
@@ -86,4 +101,5 @@ async fn a_learner_shows_its_progress_and_uses_the_ring_while_the_gateways_hang(
     lab.settled(&lab.all()).await;
     let log = std::fs::read_to_string(lab.node(3).log("configd")).expect("configd has a log");
     assert!(log.contains("a snapshot transfer failed"), "{log}");
+    assert_eq!(ConfigStore::local(lab.node(3).root()).get("withdrawn").await.expect("a read"), None);
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use corosync_conf::{ClusterConf, Tree};
 use quorate_client::{ConfigStore, File, Transaction};
 use quorate_daemon::{Root, caller::CALLER_HEADER, client::deadline};
@@ -161,7 +160,7 @@ impl Store {
     /// configd's.
     pub async fn transact(&self, transaction: impl Into<Transaction>) -> Result<TransactResponse> {
         let operations = transaction.into().into_operations();
-        let request = self.request(TransactRequest { operations, request_id: Bytes::new() });
+        let request = self.request(TransactRequest { operations, ..TransactRequest::default() });
         Ok(self.client.config_client().transact(request).await?.into_inner())
     }
 

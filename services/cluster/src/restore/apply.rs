@@ -86,7 +86,7 @@ impl Restore {
             interim_limits: raises_limits.then_some(InterimLimits { previous, version: None }),
         };
         let operations = plan.changes.iter().map(operation).collect();
-        (restore, TransactRequest { operations, request_id: Bytes::new() }.encode_to_vec().into())
+        (restore, TransactRequest { operations, ..TransactRequest::default() }.encode_to_vec().into())
     }
 
     /// The next transaction; empty when all operations are applied.

@@ -33,6 +33,7 @@
 //!     trace: None,
 //!     extensions: Extensions::default(),
 //!     operation: Operation::Create { path: "storage.cfg".parse().unwrap() },
+//!     sync_deadline: None,
 //! };
 //! let deadline = now + Duration::from_secs(5);
 //! replica.handle_input(now, Input::Request { handle: 1, request, deadline });

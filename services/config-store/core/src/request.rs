@@ -23,6 +23,8 @@ use crate::{
 pub const QUEUE_MAX: usize = 4096;
 /// Maximum bytes of file content in queued requests.
 pub const QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Requests with a sync deadline may exceed both limits by this fraction.
+const RESERVE_DIVISOR: usize = 32;
 
 /// Matches a reply to its local caller. The driver assigns it, and it is unique in this process.
 pub type Handle = u64;
@@ -41,6 +43,9 @@ pub struct OperationRequest {
     pub extensions: Extensions,
     /// The operation to apply.
     pub operation: Operation,
+    /// From then on, the request fails with [`RequestError::DeadlineExceeded`] if the replica is synchronizing and has never sent it.
+    /// Its caller is expected to replace it, so such a request is sent before the others: the replacement loses no time in the queue.
+    pub sync_deadline: Option<Instant>,
 }
 
 /// The result of a successful request.
@@ -123,19 +128,29 @@ struct Pending {
     handle: Handle,
     kind: RequestKind,
     deadline: Instant,
+    sync_deadline: Option<Instant>,
     was_sent: bool,
     /// An offline replica may have applied it in the uncommitted tail of an earlier epoch.
     may_be_applied: bool,
     stage: Stage,
 }
 
+impl Pending {
+    /// The position in the queue: by priority, then by arrival.
+    fn rank(&self, number: u64) -> (bool, u64) {
+        (self.sync_deadline.is_none(), number)
+    }
+}
+
 /// All pending requests, in arrival order.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     pending: BTreeMap<u64, Pending>,
-    queued: BTreeSet<u64>,
+    queued: BTreeSet<(bool, u64)>,
     queued_bytes: usize,
     deadlines: BTreeSet<(Instant, u64)>,
+    /// Only of requests that were never sent.
+    sync_deadlines: BTreeSet<(Instant, u64)>,
     sent: BTreeMap<RequestId, BTreeSet<u64>>,
     delivered: BTreeSet<(u64, u64)>,
     next: u64,
@@ -148,15 +163,26 @@ impl Requests {
         handle: Handle,
         kind: RequestKind,
         deadline: Instant,
+        sync_deadline: Option<Instant>,
     ) -> Result<(), RequestError> {
-        if self.queued.len() >= QUEUE_MAX || self.queued_bytes + kind.bytes() > QUEUE_BYTES_MAX {
+        let limit = |max: usize| max + sync_deadline.map_or(0, |_| max / RESERVE_DIVISOR);
+        if self.queued.len() >= limit(QUEUE_MAX) || self.queued_bytes + kind.bytes() > limit(QUEUE_BYTES_MAX)
+        {
             return Err(RequestError::Overloaded);
         }
         let number = self.next;
         self.next += 1;
         self.deadlines.insert((deadline, number));
-        let pending =
-            Pending { handle, kind, deadline, was_sent: false, may_be_applied: false, stage: Stage::Queued };
+        self.sync_deadlines.extend(sync_deadline.map(|deadline| (deadline, number)));
+        let pending = Pending {
+            handle,
+            kind,
+            deadline,
+            sync_deadline,
+            was_sent: false,
+            may_be_applied: false,
+            stage: Stage::Queued,
+        };
         self.pending.insert(number, pending);
         self.enqueue(number);
         Ok(())
@@ -166,18 +192,23 @@ impl Requests {
         let pending = self.pending.get_mut(&number).expect("only pending requests are queued");
         pending.stage = Stage::Queued;
         self.queued_bytes += pending.kind.bytes();
-        self.queued.insert(number);
+        self.queued.insert(pending.rank(number));
     }
 
     fn dequeue(&mut self, number: u64) {
-        if self.queued.remove(&number) {
-            self.queued_bytes -= self.pending[&number].kind.bytes();
+        if let Some(pending) = self.pending.get(&number)
+            && self.queued.remove(&pending.rank(number))
+        {
+            self.queued_bytes -= pending.kind.bytes();
+            if let Some(deadline) = pending.sync_deadline {
+                self.sync_deadlines.remove(&(deadline, number));
+            }
         }
     }
 
     /// Dequeues the next request, and marks it as sent.
     pub(crate) fn send_next(&mut self) -> Option<RequestKind> {
-        let number = *self.queued.first()?;
+        let (_, number) = *self.queued.first()?;
         self.dequeue(number);
         let pending = self.pending.get_mut(&number)?;
         pending.stage = Stage::Sent;
@@ -299,6 +330,18 @@ impl Requests {
         replies
     }
 
+    /// Fails the unsent requests whose sync deadline has passed, while the replica is synchronizing.
+    pub(crate) fn expire_unsent(&mut self, now: Instant) -> Vec<(Handle, Reply)> {
+        let due: Vec<u64> =
+            self.sync_deadlines.range(..=(now, u64::MAX)).map(|(_, number)| *number).collect();
+        let expired = due.into_iter().filter_map(|number| self.finish(number));
+        expired.map(|pending| (pending.handle, Err(RequestError::DeadlineExceeded))).collect()
+    }
+
+    pub(crate) fn next_sync_deadline(&self) -> Option<Instant> {
+        self.sync_deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
@@ -349,7 +392,7 @@ mod tests {
     fn a_reply_waits_until_its_position_is_committed() {
         let now = Instant::now();
         let mut requests = Requests::default();
-        requests.admit(10, operation_request(1), soon(now)).unwrap();
+        requests.admit(10, operation_request(1), soon(now), None).unwrap();
         requests.send_next().unwrap();
         requests.record(RequestId([1; 16]), 3, Ok(applied(7)));
         assert_eq!(requests.commit(2, |_| false), []);
@@ -361,9 +404,9 @@ mod tests {
     fn a_timeout_has_an_unknown_outcome_only_for_a_sent_request() {
         let now = Instant::now();
         let mut requests = Requests::default();
-        requests.admit(10, operation_request(1), soon(now)).unwrap();
+        requests.admit(10, operation_request(1), soon(now), None).unwrap();
         requests.send_next().unwrap();
-        requests.admit(11, operation_request(2), soon(now)).unwrap();
+        requests.admit(11, operation_request(2), soon(now), None).unwrap();
         let replies = requests.expire(soon(now));
         assert_eq!(
             replies,
@@ -373,11 +416,26 @@ mod tests {
     }
 
     #[test]
+    fn the_sync_deadline_ends_only_a_request_that_was_never_sent() {
+        let now = Instant::now();
+        let (later, mut requests) = (soon(soon(now)), Requests::default());
+        requests.admit(10, operation_request(1), later, Some(soon(now))).unwrap();
+        requests.send_next().unwrap();
+        requests.reopen();
+        requests.resolve(false, |_| None);
+        requests.admit(11, operation_request(2), later, Some(soon(now))).unwrap();
+        requests.admit(12, operation_request(3), later, None).unwrap();
+        assert_eq!((requests.expire_unsent(now), requests.next_sync_deadline()), (vec![], Some(soon(now))));
+        assert_eq!(requests.expire_unsent(soon(now)), [(11, Err(RequestError::DeadlineExceeded))]);
+        assert_eq!((requests.pending_count(), requests.next_sync_deadline()), (2, None));
+    }
+
+    #[test]
     fn an_in_doubt_request_is_resolved_from_history_or_resent() {
         let now = Instant::now();
         let mut requests = Requests::default();
-        requests.admit(10, operation_request(1), soon(now)).unwrap();
-        requests.admit(11, operation_request(2), soon(now)).unwrap();
+        requests.admit(10, operation_request(1), soon(now), None).unwrap();
+        requests.admit(11, operation_request(2), soon(now), None).unwrap();
         requests.send_next().unwrap();
         requests.send_next().unwrap();
         requests.reopen();
@@ -392,7 +450,7 @@ mod tests {
         first: Option<Result<Applied, OperationError>>,
     ) -> Vec<(Handle, Reply)> {
         let (id, mut requests) = (RequestId([1; 16]), Requests::default());
-        requests.admit(10, operation_request(1), soon(Instant::now())).unwrap();
+        requests.admit(10, operation_request(1), soon(Instant::now()), None).unwrap();
         requests.send_next().unwrap();
         if let Some(result) = first {
             requests.record(id, 1, result);
@@ -418,8 +476,8 @@ mod tests {
     fn two_callers_of_one_request_id_get_one_reply_each() {
         let now = Instant::now();
         let mut requests = Requests::default();
-        requests.admit(10, operation_request(1), soon(now)).unwrap();
-        requests.admit(11, operation_request(1), soon(now)).unwrap();
+        requests.admit(10, operation_request(1), soon(now), None).unwrap();
+        requests.admit(11, operation_request(1), soon(now), None).unwrap();
         requests.send_next().unwrap();
         requests.send_next().unwrap();
         requests.record(RequestId([1; 16]), 1, Ok(applied(5)));
@@ -428,14 +486,30 @@ mod tests {
     }
 
     #[test]
+    fn a_request_with_a_sync_deadline_overtakes_a_full_queue_within_a_reserve() {
+        let (deadline, mut requests) = (soon(Instant::now()), Requests::default());
+        let mut fill = |id, sync_deadline| {
+            (0..)
+                .take_while(|_| requests.admit(0, operation_request(id), deadline, sync_deadline).is_ok())
+                .count()
+        };
+        assert_eq!((fill(1, None), fill(2, Some(deadline))), (QUEUE_MAX, 128));
+        let sent: Vec<u8> = std::iter::from_fn(|| requests.send_next()).map(|it| it.id().0[0]).collect();
+        assert_eq!(sent, [vec![2; 128], vec![1; QUEUE_MAX]].concat());
+    }
+
+    #[test]
     fn the_queue_is_bounded() {
         let now = Instant::now();
         let mut requests = Requests::default();
         for handle in 0..QUEUE_MAX as u64 {
-            requests.admit(handle, operation_request(1), soon(now)).unwrap();
+            requests.admit(handle, operation_request(1), soon(now), None).unwrap();
         }
-        assert_eq!(requests.admit(9999, operation_request(1), soon(now)), Err(RequestError::Overloaded));
+        assert_eq!(
+            requests.admit(9999, operation_request(1), soon(now), None),
+            Err(RequestError::Overloaded)
+        );
         requests.send_next().unwrap();
-        assert_eq!(requests.admit(9999, operation_request(1), soon(now)), Ok(()));
+        assert_eq!(requests.admit(9999, operation_request(1), soon(now), None), Ok(()));
     }
 }

@@ -451,8 +451,14 @@ fn store_local_conf(world: &mut World, id: u32) {
     extensions.push_caller(OVERRIDING_CALLER).unwrap();
     let (path, content) = ("corosync.conf".parse().unwrap(), Bytes::from_static(b"local"));
     let operation = Operation::Put { path, expect: Expect::Any, content };
-    let request =
-        OperationRequest { id: RequestId([0xcc; 16]), mtime: 1, trace: None, extensions, operation };
+    let request = OperationRequest {
+        sync_deadline: None,
+        id: RequestId([0xcc; 16]),
+        mtime: 1,
+        trace: None,
+        extensions,
+        operation,
+    };
     let deadline = world.now + Duration::from_secs(20);
     world.checks.submitted(1000, Some(request.id));
     world.input(node(id), Input::Request { handle: 1000, request, deadline });

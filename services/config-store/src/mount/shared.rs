@@ -187,7 +187,7 @@ impl Shared {
         let transaction = Transaction::new(operations).map_err(Error::Transaction)?;
         let caller = caller();
         let context = write_context(id, &caller);
-        let committed = self.committer.transact(Operation::Transaction(transaction), context);
+        let committed = self.committer.transact(Operation::Transaction(transaction), context, None);
         let response = timeout_at((context.deadline + REPLY_GRACE).into(), committed).await;
         let (applied, _) = response.map_err(|_| FsError::NoResponse)??;
         Ok(applied)

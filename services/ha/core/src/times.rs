@@ -17,6 +17,8 @@ pub use quorate_formats::ha::local_lease::{LEASE_MAX, Moment, RESTART};
 pub const LEASE: Duration = quorate_formats::ha::local_lease::LEASE_MIN;
 /// Interval between lease renewals.
 pub const RENEW: Duration = Duration::from_secs(2);
+/// See [`renewal_sync_timeout`].
+const RENEWAL_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 /// See [`next_renewal`].
 const ALIGNMENT_TOLERANCE: Duration = Duration::from_millis(20);
 /// Minimum remaining lease for starting a guest.
@@ -63,12 +65,22 @@ pub fn write_timeout(lease: Duration) -> Duration {
 
 /// The deadline of a renewal while the local lease has this much time `left`.
 ///
-/// A renewal is awaited for as long as it can save the lease. Once the config store has sent it, a retry could not overtake it,
-/// and would conflict with it. A late acknowledgement grants little time, but the next renewal follows at once.
+/// A renewal that the config store has sent is awaited for as long as it can save the lease: a retry could not overtake it, and
+/// would conflict with it. For one that is not sent, see [`renewal_sync_timeout`].
 /// The extra second is for the config store, which gives up shortly before its caller's deadline.
 #[must_use]
 pub fn renewal_timeout(lease: Duration, left: Duration) -> Duration {
     write_timeout(lease).max(left.min(lease) + Duration::from_secs(1))
+}
+
+/// How long a renewal waits unsent while the replicas synchronize, if the local lease has this much time `left`.
+///
+/// A lease counts from before its renewal, so a fresh renewal replaces it: the first acknowledgement after an outage then grants
+/// almost a whole lease. The last one before the expiry waits longer, because only it can continue the lease's epoch.
+#[must_use]
+pub fn renewal_sync_timeout(lease: Duration, left: Duration) -> Duration {
+    let is_last = !left.is_zero() && left <= RENEWAL_SYNC_TIMEOUT * 3 / 2;
+    if is_last { write_timeout(lease) } else { RENEWAL_SYNC_TIMEOUT }
 }
 
 /// The longest time that a quorum device with this `timeout` delays quorum after a node has gone silent.
@@ -108,6 +120,16 @@ mod tests {
             assert!((ALIGNMENT_TOLERANCE..=RENEW).contains(&(next - sent)), "{sent:?}");
             assert!(matches!((next + offset).as_millis() % 2000, 0 | 1981..), "{sent:?}");
         }
+    }
+
+    #[test]
+    fn no_renewal_is_replaced_within_seconds_after_the_expiry() {
+        let ms = Duration::from_millis;
+        for left in (1..10_000).map(ms) {
+            let wait = renewal_sync_timeout(LEASE, left);
+            assert!(wait + ms(500) < left || wait > left + ms(3000), "{left:?}");
+        }
+        assert_eq!([LEASE, Duration::ZERO].map(|left| renewal_sync_timeout(LEASE, left)), [ms(1000); 2]);
     }
 
     #[test]

@@ -198,7 +198,21 @@ impl ConfigStore {
 
     /// Applies all operations or none.
     pub async fn transact(&self, transaction: Transaction) -> Result<TransactResponse, Error> {
-        let request = TransactRequest { operations: transaction.into_operations(), request_id: Bytes::new() };
+        self.transact_promptly(transaction, Duration::ZERO).await
+    }
+
+    /// The same, but waits at most `sync_timeout`, unless that is zero, for the replicas to synchronize. After that, it fails with
+    /// the reason `SYNCHRONISING` if the transaction has not been sent.
+    pub async fn transact_promptly(
+        &self,
+        transaction: Transaction,
+        sync_timeout: Duration,
+    ) -> Result<TransactResponse, Error> {
+        let request = TransactRequest {
+            operations: transaction.into_operations(),
+            request_id: Bytes::new(),
+            sync_timeout_ms: sync_timeout.as_millis().try_into().unwrap_or(u32::MAX),
+        };
         self.required(calls::transact(self, deadline(request, self.timeouts.write)).await)
     }
 
@@ -289,8 +303,16 @@ impl ConfigStore {
 
     /// All guests of the cluster, with the nodes that own them.
     pub async fn guests(&self) -> Result<Vec<Guest>, Error> {
-        let request = deadline(ListGuestsRequest {}, self.timeouts.read);
+        let request = deadline(ListGuestsRequest::default(), self.timeouts.read);
         Ok(self.required(calls::list_guests(self, request).await)?.guests)
+    }
+
+    /// One guest, with the node that owns it; `None` if it does not exist.
+    pub async fn guest(&self, vmid: u32) -> Result<Option<Guest>, Error> {
+        let request = deadline(ListGuestsRequest { vmid }, self.timeouts.read);
+        let guests = self.required(calls::list_guests(self, request).await)?.guests;
+        // An older configd lists all guests.
+        Ok(guests.into_iter().find(|guest| guest.vmid == vmid))
     }
 
     /// Up to `limit` versions of a file older than `before`, newest first; empty if it has no history.

@@ -63,8 +63,9 @@ impl Cluster {
         id: u64,
         operation: Option<Operation>,
         timeout: Duration,
+        sync_timeout: Option<Duration>,
     ) -> Ticket {
-        self.input(node, Daemon::Config, DaemonInput::Client { id, operation, timeout });
+        self.input(node, Daemon::Config, DaemonInput::Client { id, operation, timeout, sync_timeout });
         Ticket { node, life: self.process(node, Daemon::Config).life(), id }
     }
 

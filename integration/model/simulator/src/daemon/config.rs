@@ -151,7 +151,9 @@ impl ConfigDaemon {
                 self.input(now, Input::Fetched { transfer, response })
             }
             DaemonInput::Act(action) => self.act(now, action),
-            DaemonInput::Client { id, operation, timeout } => self.submit(now, id, operation, timeout),
+            DaemonInput::Client { id, operation, timeout, sync_timeout } => {
+                self.submit(now, id, operation, timeout, sync_timeout)
+            }
             _ => {}
         }
         self.follow_replica(now);
@@ -214,7 +216,14 @@ impl ConfigDaemon {
         self.replies.remove(&id)
     }
 
-    fn submit(&mut self, now: Instant, id: u64, operation: Option<Operation>, timeout: Duration) {
+    fn submit(
+        &mut self,
+        now: Instant,
+        id: u64,
+        operation: Option<Operation>,
+        timeout: Duration,
+        sync_timeout: Option<Duration>,
+    ) {
         let (handle, deadline) = (self.next_handle, now + timeout);
         self.next_handle += 1;
         self.waiting.insert(handle, Waiting::Client { id });
@@ -222,8 +231,14 @@ impl ConfigDaemon {
         let Some(operation) = operation else {
             return self.input(now, Input::Barrier { handle, id, deadline });
         };
-        let request =
-            OperationRequest { id, mtime: 0, trace: None, extensions: Extensions::default(), operation };
+        let request = OperationRequest {
+            sync_deadline: sync_timeout.map(|timeout| now + timeout),
+            id,
+            mtime: 0,
+            trace: None,
+            extensions: Extensions::default(),
+            operation,
+        };
         self.input(now, Input::Request { handle, request, deadline });
     }
 
@@ -330,6 +345,7 @@ impl ConfigDaemon {
                     id.0[12..].copy_from_slice(&attempt.to_be_bytes());
                 }
                 let request = OperationRequest {
+                    sync_deadline: None,
                     id,
                     mtime: write as u32,
                     trace: None,

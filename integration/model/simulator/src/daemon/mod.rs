@@ -113,6 +113,8 @@ pub enum DaemonInput {
         operation: Option<Operation>,
         /// How long the caller waits.
         timeout: Duration,
+        /// How long the operation waits unsent while the replicas synchronize.
+        sync_timeout: Option<Duration>,
     },
     /// membershipd: a request of clusterd to its process group.
     Group(Box<stack::Input>),

@@ -94,7 +94,7 @@ impl Story {
 
     fn commit(&mut self, node: NodeId, operation: Operation) {
         self.requests += 1;
-        let ticket = self.cluster.submit(node, self.requests, Some(operation), BOUND);
+        let ticket = self.cluster.submit(node, self.requests, Some(operation), BOUND, None);
         while self.cluster.violation().is_none() {
             self.cluster.run_for(Duration::from_millis(5));
             if let Some(reply) = self.cluster.take_reply(ticket) {

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use config_store_core::RequestError;
 use ha_core::{
     Agent, Edit, LocalLease, Manager, Sid,
     agent::{Output, Process, Quorum, WriteResult},
@@ -24,7 +25,7 @@ use quorate_types::NodeId;
 use super::{
     guestd::STORAGE_OFFLINE,
     host::{Program, Stop},
-    store::Mirror,
+    store::{self, Mirror},
     task::{Node, Pending, Result, index, name},
     world::World,
 };
@@ -130,13 +131,15 @@ fn lease(node: &Node) -> Duration {
     node.with(|world| timing(world, node.index)).map_or(times::LEASE, |it| it.lease)
 }
 
-fn renewal_timeout(node: &Node) -> Duration {
-    let now = node.clock();
-    let left = node.with(|world| match world.mutates(Mutation::RetryRenewalEarly) {
-        true => Duration::ZERO,
-        false => world.hosts[node.index].boot.lease.left(now),
-    });
-    times::renewal_timeout(lease(node), left)
+/// The deadline of a renewal, and how long it waits unsent.
+fn renewal_timeouts(node: &Node) -> (Duration, Option<Duration>) {
+    let (now, lease) = (node.clock(), lease(node));
+    node.with(|world| {
+        let left = world.hosts[node.index].boot.lease.left(now);
+        let awaited = if world.mutates(Mutation::RetryRenewalEarly) { Duration::ZERO } else { left };
+        let replaces = !world.mutates(Mutation::KeepUnsentRenewal);
+        (times::renewal_timeout(lease, awaited), replaces.then(|| times::renewal_sync_timeout(lease, left)))
+    })
 }
 
 /// A summary of the quorum, which is cheap enough for every tick.
@@ -301,11 +304,13 @@ fn publish_lease(world: &mut World, node: usize, mut lease: LocalLease) {
 
 async fn execute(node: Node, output: Output) -> Completion {
     if let Output::Write(edit) = output {
-        let Ok(version) = node.transact_within(renewal_timeout(&node), vec![edit]).await else {
-            node.sleep(RETRY_DELAY).await;
-            return Completion::Renewal(WriteResult::Unknown);
-        };
-        return Completion::Renewal(WriteResult::Acknowledged(version));
+        let (timeout, sync_timeout) = renewal_timeouts(&node);
+        match node.submit_within(timeout, sync_timeout, vec![store::operation(edit)]).await {
+            Some(Ok(applied)) => return Completion::Renewal(WriteResult::Acknowledged(applied.version)),
+            Some(Err(RequestError::DeadlineExceeded)) => {}
+            _ => node.sleep(RETRY_DELAY).await,
+        }
+        return Completion::Renewal(WriteResult::Unknown);
     }
     if let Output::ReadLeases(mut sids) = output {
         let mirror = node.mirror();

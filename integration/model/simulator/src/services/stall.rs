@@ -1,4 +1,4 @@
-//! All disks stall for most of a lease, and are slow afterwards, as on overloaded hosts.
+//! All disks stall for most of a lease, and are slow afterwards or stall again, as on overloaded hosts.
 
 use std::time::Duration;
 
@@ -6,38 +6,79 @@ use quorate_types::GuestKind::Vm;
 
 use super::{layout::Layout, task::Node, world::World};
 use crate::{
-    disk::DiskSpeed, fault::Fault, mutation::Mutation, rng::Rng, setup::Setup, simulation::Report,
+    disk::DiskSpeed,
+    fault::{Daemon, Fault},
+    mutation::Mutation,
+    rng::Rng,
+    setup::Setup,
+    simulation::Report,
     trace::Lines,
 };
 
-/// How long the guests are watched from the start of the stall.
+/// How long the guests are watched from the start of the last stall.
 const SPAN: Duration = Duration::from_secs(30);
 
 /// Runs three nodes with an HA VM each. The `stall` begins `delay` into the story, and each later write to a disk takes the time
 /// `write`. Suspending a VM is a violation.
 #[must_use]
 pub fn run(delay: Duration, stall: Duration, write: Duration, mutation: Option<Mutation>) -> Report {
-    let mut layout = Layout::new(vec![8; 3]);
-    let sids = [0, 1, 2].map(|node| layout.add(node, Vm, true, 1));
-    let mut world = super::world(Setup { mutation, ..Setup::created(3) }, layout, Rng::new(1), Lines::Off);
-    world.has_floating_address = false;
-    let story = async move |node: Node| {
+    play(3, mutation, async move |node: Node| {
+        node.sleep(delay).await;
+        node.with(|world| stall_disks(world, stall, write));
+    })
+}
+
+/// The same with a fourth node, which fails as the `stall` begins, so that renewals wait unsent for the next epoch. The disks stall
+/// for as long again when the first renewal is acknowledged.
+#[must_use]
+pub fn run_twice(delay: Duration, stall: Duration, mutation: Option<Mutation>) -> Report {
+    let write = Duration::from_millis(100);
+    play(4, mutation, async move |node: Node| {
         node.sleep(delay).await;
         node.with(|world| {
-            world.tally.faults += 1;
-            for id in world.hosts.iter().map(|host| host.id) {
-                world.cluster.fault(Fault::HangDisk(id, stall));
-                world.cluster.fault(Fault::Disk(id, DiskSpeed { min: write, max: write }));
-            }
+            world.cluster.fault(Fault::Kill(world.hosts[3].id, Daemon::Config));
+            stall_disks(world, stall, write);
         });
-        let stopped = |world: &mut World| (0..3).find(|&index| !world.hosts[index].executes(sids[index]));
+        node.sleep(stall).await;
+        let expiry = |world: &mut World| world.hosts[0].boot.lease.until;
+        let before = node.with(expiry);
+        node.within(SPAN, |world| (expiry(world) != before).then_some(())).await.expect("a renewal");
+        node.with(|world| stall_disks(world, stall, write));
+    })
+}
+
+fn stall_disks(world: &mut World, stall: Duration, write: Duration) {
+    world.tally.faults += 1;
+    for id in world.hosts.iter().map(|host| host.id) {
+        world.cluster.fault(Fault::HangDisk(id, stall));
+        world.cluster.fault(Fault::Disk(id, DiskSpeed { min: write, max: write }));
+    }
+}
+
+/// The first three nodes have a VM each, which is watched during the `faults` and for [`SPAN`] after them.
+fn play(nodes: u32, mutation: Option<Mutation>, faults: impl AsyncFnOnce(Node) + 'static) -> Report {
+    let mut layout = Layout::new(vec![8; nodes as usize]);
+    let sids = [0, 1, 2].map(|node| layout.add(node, Vm, true, 1));
+    let mut world =
+        super::world(Setup { mutation, ..Setup::created(nodes) }, layout, Rng::new(1), Lines::Off);
+    world.has_floating_address = false;
+    let story = async move |node: Node| {
+        let epochs = |world: &mut World| [0, 1, 2].map(|index| world.hosts[index].boot.lease.epoch);
+        let before = node.with(epochs);
+        faults(node.clone()).await;
+        let stopped = |world: &mut World| {
+            (0..3).find(|&index| {
+                !world.hosts[index].executes(sids[index]) || epochs(world)[index] != before[index]
+            })
+        };
         if let Some(index) = node.within(SPAN, stopped).await {
-            let what = format!("{} does not run", sids[index]);
+            let what = format!("{} was suspended", sids[index]);
             node.with(|world| world.fail("guests", "P22.3 the healthy node keeps its guests", what));
         }
         node.with(|world| {
             for id in world.hosts.iter().map(|host| host.id) {
                 world.cluster.fault(Fault::Disk(id, DiskSpeed::FAST));
+                world.cluster.fault(Fault::Start(id, Daemon::Config));
             }
         });
     };

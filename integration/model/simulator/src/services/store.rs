@@ -156,15 +156,20 @@ impl Node {
 
     /// Submits operations as one transaction, or a read barrier if there are none. `None` if configd does not reply.
     pub(super) async fn submit(&self, operations: Vec<Operation>) -> Option<Reply> {
-        self.submit_within(TIMEOUT, operations).await
+        self.submit_within(TIMEOUT, None, operations).await
     }
 
-    async fn submit_within(&self, timeout: Duration, operations: Vec<Operation>) -> Option<Reply> {
+    pub(super) async fn submit_within(
+        &self,
+        timeout: Duration,
+        sync_timeout: Option<Duration>,
+        operations: Vec<Operation>,
+    ) -> Option<Reply> {
         let operation = (!operations.is_empty())
             .then(|| Operation::Transaction(Transaction::new(operations).expect("within the limits")));
         let ticket = self.with(|world| {
             let (node, id) = (world.hosts[self.index].id, world.next_id());
-            world.cluster.submit(node, id, operation, timeout)
+            world.cluster.submit(node, id, operation, timeout, sync_timeout)
         });
         self.tick().await;
         self.within(timeout, |world| world.cluster.take_reply(ticket)).await
@@ -172,20 +177,14 @@ impl Node {
 
     /// Commits edits, and returns the new version of the tree. After an error they may have been committed nevertheless.
     pub(super) async fn transact(&self, edits: Vec<Edit>) -> Result<u64> {
-        self.transact_within(TIMEOUT, edits).await
-    }
-
-    /// The same with another deadline.
-    pub(super) async fn transact_within(&self, timeout: Duration, edits: Vec<Edit>) -> Result<u64> {
-        let reply = self.submit_within(timeout, edits.into_iter().map(operation).collect()).await;
-        version(reply)
+        version(self.submit(edits.into_iter().map(operation).collect()).await)
     }
 
     /// The same for the manager, whose edits a mutation may change.
     pub(super) async fn commit_round(&self, timeout: Duration, edits: Vec<Edit>) -> Result<u64> {
         let operations =
             self.with(|world| edits.into_iter().map(|edit| replication::operation(world, edit)).collect());
-        version(self.submit_within(timeout, operations).await)
+        version(self.submit_within(timeout, None, operations).await)
     }
 
     /// A linearizable read.

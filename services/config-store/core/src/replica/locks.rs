@@ -91,7 +91,12 @@ impl Replica {
             operation,
         };
         // If the queue is full, the lock's waiter repeats the request.
-        let _ = self.requests.admit(INTERNAL_HANDLE, RequestKind::Operation(envelope), now + BREAK_DEADLINE);
+        let _ = self.requests.admit(
+            INTERNAL_HANDLE,
+            RequestKind::Operation(envelope),
+            now + BREAK_DEADLINE,
+            None,
+        );
     }
 }
 

@@ -323,7 +323,9 @@ impl Replica {
             Input::Quorum(view) => self.quorum(now, Some(view)),
             Input::QuorumLost => self.quorum(now, None),
             Input::Request { handle, request, deadline } => self.request(handle, request, deadline),
-            Input::Barrier { handle, id, deadline } => self.admit(handle, RequestKind::Barrier(id), deadline),
+            Input::Barrier { handle, id, deadline } => {
+                self.admit(handle, RequestKind::Barrier(id), deadline, None)
+            }
             Input::Stored { batch } => self.stored(batch),
             Input::StoreFailed { batch } => self.store_failed(batch),
             Input::Fetched { transfer, response } => self.fetched_directly(now, transfer, response),
@@ -363,7 +365,8 @@ impl Replica {
             _ => self.straggler_deadline(),
         };
         let disk = [self.disk_deadline(), self.withdrawal_deadline()].into_iter().flatten().min();
-        [start, round, disk, self.report_deadline(), self.requests.next_deadline()]
+        let unsent = self.requests.next_sync_deadline().filter(|_| self.state == State::Synchronising);
+        [start, round, disk, unsent, self.report_deadline(), self.requests.next_deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -525,17 +528,23 @@ impl Replica {
     }
 
     fn request(&mut self, handle: Handle, request: OperationRequest, deadline: Instant) {
-        let OperationRequest { id, mtime, trace, extensions, operation } = request;
+        let OperationRequest { id, mtime, trace, extensions, operation, sync_deadline } = request;
         let envelope = Envelope { request: id, origin: 0, mtime, trace, extensions, operation };
-        self.admit(handle, RequestKind::Operation(envelope), deadline);
+        self.admit(handle, RequestKind::Operation(envelope), deadline, sync_deadline);
     }
 
-    fn admit(&mut self, handle: Handle, kind: RequestKind, deadline: Instant) {
+    fn admit(
+        &mut self,
+        handle: Handle,
+        kind: RequestKind,
+        deadline: Instant,
+        sync_deadline: Option<Instant>,
+    ) {
         let admitted = match self.phase_state() {
             State::Failed => Err(RequestError::StoreFailed),
             State::Alone | State::NotQuorate => Err(self.not_quorate()),
             State::Local | State::Synchronising | State::Synced => {
-                self.requests.admit(handle, kind, deadline)
+                self.requests.admit(handle, kind, deadline, sync_deadline)
             }
         };
         if let Err(error) = admitted {
@@ -596,7 +605,10 @@ impl Replica {
         self.send_requests(now);
         self.send_pieces();
         self.commit();
-        let expired = self.requests.expire(now);
+        let mut expired = self.requests.expire(now);
+        if self.state == State::Synchronising {
+            expired.extend(self.requests.expire_unsent(now));
+        }
         self.reply_all(expired);
     }
 

@@ -452,6 +452,7 @@ impl World {
         }
         self.checks.submitted(handle, Some(RequestId(request)));
         let request = OperationRequest {
+            sync_deadline: None,
             id: RequestId(request),
             mtime: 1_700_000_000,
             trace: None,

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-QK2MUSPG.js";import"./chunk-HCNMQARZ.js";import"./chunk-KFRCFBFV.js";import"./chunk-DXOZHDT6.js";import"./chunk-A4PQW4LT.js";import"./chunk-MWPBC2NT.js";import"./chunk-H44SWT4V.js";import"./chunk-SJJEXKM3.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as BULK,b as BulkActions};

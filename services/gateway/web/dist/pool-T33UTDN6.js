@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-OH4GKYZ4.js";import"./chunk-N3GY52FH.js";import"./chunk-ZFLPFH6S.js";import"./chunk-KFRCFBFV.js";import"./chunk-DXOZHDT6.js";import"./chunk-A4PQW4LT.js";import"./chunk-MWPBC2NT.js";import"./chunk-H44SWT4V.js";import"./chunk-SJJEXKM3.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as PoolMembers,b as Pools};

@@ -1,1 +1,0 @@
-import{a}from"./chunk-H2C5JC5L.js";import"./chunk-67AJ2O2Y.js";import"./chunk-XFXM432B.js";import"./chunk-5WFOHB7N.js";import"./chunk-HG2A5UG6.js";import"./chunk-DXOZHDT6.js";import"./chunk-A4PQW4LT.js";import"./chunk-MWPBC2NT.js";import"./chunk-H44SWT4V.js";import"./chunk-SJJEXKM3.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as TaskTable};
