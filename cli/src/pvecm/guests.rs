@@ -36,7 +36,7 @@ impl From<Guest> for Listed {
 }
 
 pub(super) async fn run(_args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let request = client.request(ListGuestsRequest {});
+    let request = client.request(ListGuestsRequest::default());
     let guests = client.status().list_guests(request).await.map_err(client.failure())?.into_inner().guests;
     let guests: Vec<Listed> = guests.into_iter().map(Listed::from).collect();
     out.answer(&guests, || text(&guests))?;

@@ -37,8 +37,9 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKS_PER_FULL_PASS: u32 = 30;
 /// Capacity of the request queue.
 const CALLS: usize = 16;
-/// Capacity of the queue of changed guest configs. When it is full, all files are read again.
-const GUEST_CHANGES: usize = 16;
+/// Capacity of the queue of changed guest configs. It holds both paths of the renames in an HA takeover. When it is full, all
+/// files are read again.
+const GUEST_CHANGES: usize = 2 * quorate_client::Transaction::MAX_OPERATIONS;
 
 /// Notifications from the watch tasks.
 #[derive(Clone)]
@@ -230,6 +231,8 @@ impl Driver {
                 () = changed.notified() => drop(self.reconcile(false).await),
                 Some(path) = self.changed_guests.recv() => {
                     if self.cache.nics_changed(path).await {
+                        // The reconciliation reads these too.
+                        while self.changed_guests.try_recv().is_ok() {}
                         self.reconcile(false).await;
                     }
                 }

@@ -31,8 +31,7 @@ impl Service {
 
     /// The node to forward the request to; `None` if the guest is local. A request is forwarded at most once.
     async fn remote_owner<T>(&self, request: &Request<T>, vmid: u32) -> Result<Option<String>> {
-        let guests = self.node.local.store.guests().await?;
-        let guest = guests.into_iter().find(|guest| guest.vmid == vmid).ok_or(Error::UnknownGuest(vmid))?;
+        let guest = self.node.local.store.guest(vmid).await?.ok_or(Error::UnknownGuest(vmid))?;
         if guest.node == self.node.name {
             return Ok(None);
         }

@@ -55,8 +55,7 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
             return Ok(Some(events));
         }
         // A short migration may begin and end between two polls.
-        let guests = node.local.store.guests().await?;
-        let has_moved = guests.iter().any(|guest| guest.vmid == vmid && guest.node == request.target);
+        let has_moved = node.local.store.guest(vmid).await?.is_some_and(|guest| guest.node == request.target);
         if has_moved && !node.active.has(vmid) {
             let duration_ms = began.elapsed().as_millis().try_into().unwrap_or(u64::MAX);
             let event = Some(Event::Ended(Ended { moved: true, duration_ms, ..Ended::default() }));

@@ -31,8 +31,7 @@ impl Methods for LongMethods {
     /// `None` for another node's guest: the call is forwarded, and becomes a task there.
     async fn describe(&self, _: &str, request: Bytes) -> Option<Spec> {
         let MigrateRequest { vmid, target, .. } = MigrateRequest::decode(request).ok()?;
-        let guests = self.0.local.store.guests().await.ok()?;
-        let guest = guests.into_iter().find(|guest| guest.vmid == vmid && guest.node == self.0.name)?;
+        let guest = self.0.local.store.guest(vmid).await.ok()?.filter(|guest| guest.node == self.0.name)?;
         Some(Spec {
             summary: format!("migrating guest {vmid} from node '{}' to node '{target}'", guest.node),
             resume_key: vmid.to_string(),
@@ -113,7 +112,7 @@ pub(crate) async fn end_orphans(node: &Node) -> Result<()> {
         if record.is_some_and(|record| record.source == node.name) {
             continue;
         }
-        let guest = node.local.store.guests().await?.into_iter().find(|guest| guest.vmid == vmid);
+        let guest = node.local.store.guest(vmid).await?;
         let place = guest
             .map_or_else(|| "no longer exists".to_owned(), |guest| format!("is on node '{}'", guest.node));
         for task in take_interrupted(node, vmid) {

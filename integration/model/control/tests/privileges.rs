@@ -380,8 +380,9 @@ async fn a_pool_user_lists_and_watches_the_pools_guests_only() {
     let direct = n1.remote(None).await;
     for channel in [direct.clone(), direct.at(&"n2".parse().unwrap())] {
         set_pool("100");
-        let index =
-            StatusServiceClient::new(channel.clone()).list_guests(as_token("al", ListGuestsRequest {})).await;
+        let index = StatusServiceClient::new(channel.clone())
+            .list_guests(as_token("al", ListGuestsRequest::default()))
+            .await;
         assert_eq!(
             index.unwrap().into_inner().guests.iter().map(|guest| guest.vmid).collect::<Vec<_>>(),
             [100]

@@ -260,7 +260,7 @@ async fn imported_users_have_exactly_their_rights_and_pveum_changes_them() {
     let visible = async |session: &Session| {
         let mut client = StatusServiceClient::new(session.channel.clone());
         let guests = client
-            .list_guests(session.request(config::ListGuestsRequest {}))
+            .list_guests(session.request(config::ListGuestsRequest::default()))
             .await
             .unwrap()
             .into_inner()

@@ -15,7 +15,7 @@ impl Generated for Status {
             GeneratedFile::Version => self.version_text().into(),
             GeneratedFile::Members => self.members_text().into(),
             GeneratedFile::Vmlist => {
-                let (version, guests) = self.guests();
+                let (version, guests) = self.guests(..);
                 vmlist(version, &guests).into()
             }
             GeneratedFile::Clusterlog => {

@@ -75,8 +75,11 @@ impl StatusService for Grpc {
         Ok(Response::new(ReadLogResponse { entries }))
     }
 
-    async fn list_guests(&self, _: Request<ListGuestsRequest>) -> RpcResult<ListGuestsResponse> {
-        let (version, guests) = self.status.guests();
+    async fn list_guests(&self, request: Request<ListGuestsRequest>) -> RpcResult<ListGuestsResponse> {
+        let (version, guests) = match request.into_inner().vmid {
+            0 => self.status.guests(..),
+            vmid => self.status.guests(vmid..=vmid),
+        };
         let guests = guests.into_iter().map(|line| Guest {
             vmid: line.vmid,
             node: line.node,
@@ -102,7 +105,7 @@ impl StatusService for Grpc {
         &self,
         request: Request<proto::GetNextVmidRequest>,
     ) -> RpcResult<proto::GetNextVmidResponse> {
-        let used = self.status.guests().1.into_iter().map(|line| line.vmid).collect();
+        let used = self.status.guests(..).1.into_iter().map(|line| line.vmid).collect();
         let vmid = super::next_vmid::find(&self.view.tree(), &used, request.into_inner().vmid)?;
         Ok(Response::new(proto::GetNextVmidResponse { vmid }))
     }

@@ -3,7 +3,7 @@
 //! The index is updated lazily, on read. A program that writes a file and then reads `.version` therefore sees the change
 //! counted, and a daemon without readers does no work.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::RangeBounds};
 
 use config_store_core::{ConfigPath, GuestConfig, Place, Touch, Tree};
 use quorate_daemon::Root;
@@ -74,8 +74,8 @@ impl TreeIndex {
         self.list_version
     }
 
-    /// All guests of the tree, by number.
-    pub(super) fn guests(&self, tree: &Tree) -> Vec<GuestLine> {
+    /// The guests with these VMIDs, in that order.
+    pub(super) fn guests(&self, tree: &Tree, vmids: impl RangeBounds<u32>) -> Vec<GuestLine> {
         // The directory determines the node and the kind, so only one path in each is built and parsed.
         let mut directories = BTreeMap::new();
         let line = |(vmid, inode): (&u32, &u64)| {
@@ -87,7 +87,7 @@ impl TreeIndex {
             let version = self.guest_versions.get(vmid).copied().unwrap_or_default();
             Some(GuestLine { vmid: *vmid, node, kind, version })
         };
-        tree.guests().iter().filter_map(line).collect()
+        tree.guests().range(vmids).filter_map(line).collect()
     }
 
     /// The cluster as corosync.conf defines it; `None` while this node is in none.
@@ -253,7 +253,7 @@ mod tests {
 
         fn guests(&mut self) -> (u64, Vec<(u32, String, u64)>) {
             self.index.catch_up(&self.view, &self.root);
-            let lines = self.index.guests(&self.view.tree()).into_iter();
+            let lines = self.index.guests(&self.view.tree(), ..).into_iter();
             (self.index.list_version(), lines.map(|line| (line.vmid, line.node, line.version)).collect())
         }
     }

@@ -114,10 +114,10 @@ impl Status {
         wanted.take(max).cloned().collect()
     }
 
-    /// All guests, and the version of their list.
-    pub(crate) fn guests(&self) -> (u64, Vec<GuestLine>) {
+    /// The guests with these VMIDs, and the version of the whole list.
+    pub(crate) fn guests(&self, vmids: impl std::ops::RangeBounds<u32>) -> (u64, Vec<GuestLine>) {
         let index = self.index();
-        (index.list_version(), index.guests(&self.0.view.tree()))
+        (index.list_version(), index.guests(&self.0.view.tree(), vmids))
     }
 
     /// The name of a node; its id in digits if corosync.conf does not list it.

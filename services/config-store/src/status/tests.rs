@@ -217,9 +217,17 @@ async fn a_standalone_node_serves_all_requests_locally() {
         read(1, "root").await.expect("a response").into_inner().entries[0].message,
         "starting cluster log"
     );
-    let guests =
-        grpc.list_guests(Request::new(ListGuestsRequest {})).await.expect("a response").into_inner().guests;
+    let guests = grpc
+        .list_guests(Request::new(ListGuestsRequest::default()))
+        .await
+        .expect("a response")
+        .into_inner()
+        .guests;
     assert_eq!((guests[0].vmid, guests[0].node.as_str(), guests[0].r#type.as_str()), (101, "n1", "lxc"));
+    for (vmid, expected) in [(100, &[][..]), (101, &guests[..1]), (102, &[])] {
+        let listed = grpc.list_guests(Request::new(ListGuestsRequest { vmid })).await.expect("a response");
+        assert_eq!(listed.into_inner().guests, expected, "{vmid}");
+    }
     let query = GetGuestPropertiesRequest { vmid: 0, properties: vec!["lock".into()] };
     let found = grpc.get_guest_properties(Request::new(query)).await.expect("a response").into_inner().guests;
     assert_eq!(found[0].properties["lock"], "backup");

@@ -197,7 +197,7 @@ impl Editor {
                 }
             }
             Owner::Guest(id) => {
-                let guest = self.store.guests().await?.into_iter().find(|guest| guest.vmid == id);
+                let guest = self.store.guest(id).await?;
                 let (guest, vmid) =
                     guest.zip(Vmid::try_from(id).ok()).ok_or_else(|| missing(&format!("guest {id}")))?;
                 let kind = if guest.r#type == "lxc" { GuestKind::Container } else { GuestKind::Vm };

@@ -242,7 +242,7 @@ impl Needs {
 }
 
 async fn config_of(store: &ConfigStore, vmid: u32) -> Result<(GuestKind, VmConfig), Error> {
-    let found = store.guests().await?.into_iter().find(|guest| guest.vmid == vmid);
+    let found = store.guest(vmid).await?;
     let (Some(Guest { node, r#type, .. }), Ok(vmid)) = (found, Vmid::try_from(vmid)) else {
         return Ok((GuestKind::Vm, VmConfig::default()));
     };

@@ -92,8 +92,7 @@ async fn is_offline(daemons: &Daemons, node: &NodeName) -> bool {
 
 /// The node that owns a guest. If the lookup fails, the call goes to the local guestd, which returns a better error.
 async fn owner_of(daemons: &Daemons, vmid: u32) -> Option<NodeName> {
-    let guests = daemons.store().guests().await.ok()?;
-    guests.into_iter().find(|guest| guest.vmid == vmid)?.node.parse().ok()
+    daemons.store().guest(vmid).await.ok()??.node.parse().ok()
 }
 
 /// Whether the first field of a method's request is the VMID of an existing guest.

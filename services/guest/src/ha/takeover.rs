@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fs, sync::Arc, time::Duration};
 
+use futures_util::future::try_join_all;
 use quorate_client::Transaction;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
@@ -180,10 +181,10 @@ async fn last_fence(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
     let sid = Sid::from(vmid);
     let mut newest = last_recorded_fence(guests, vmid).await?;
     // A manager of release 0.2.0 records none.
-    for node in guests.store.names("nodes").await? {
-        if node != guests.node
-            && let Some(file) = guests.store.get(&status::agent_path(&node)).await?
-            && let Some(agent) = status::parse::<AgentStatus>(&file.text())
+    let others = guests.store.names("nodes").await?.into_iter().filter(|node| *node != guests.node);
+    let paths: Vec<String> = others.map(|node| status::agent_path(&node)).collect();
+    for file in try_join_all(paths.iter().map(|path| guests.store.get(path))).await?.into_iter().flatten() {
+        if let Some(agent) = status::parse::<AgentStatus>(&file.text())
             && agent.state == AgentState::Fenced
             && (agent.guarded.contains(&sid) || agent.exempt.contains(&sid))
         {

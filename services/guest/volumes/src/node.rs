@@ -73,7 +73,11 @@ impl Node {
 
     /// The placement of one guest; `None` if it does not exist.
     pub async fn placement(&self, vmid: Vmid) -> Result<Option<Placement>, Error> {
-        Ok(self.placements().await?.into_iter().find(|(id, _)| *id == vmid).map(|(_, placement)| placement))
+        Ok(self
+            .store
+            .guest(vmid.get())
+            .await?
+            .map(|guest| Placement { node: guest.node, kind: guest.r#type }))
     }
 
     /// The placement of every guest in the cluster.

@@ -86,7 +86,7 @@ impl Caller {
     }
 
     async fn config(&self, vmid: u32) -> Option<VmConfig> {
-        let guest = self.store.client.guests().await.ok()?.into_iter().find(|guest| guest.vmid == vmid)?;
+        let guest = self.store.client.guest(vmid).await.ok()??;
         let kind = if guest.r#type == "lxc" { GuestKind::Container } else { GuestKind::Vm };
         let text = self.store.text(&guest_config(&guest.node, kind, vmid.try_into().ok()?)).await.ok()?;
         VmConfig::parse(text.as_bytes()).ok()

@@ -64,7 +64,7 @@ pub struct Seen {
 pub async fn look(lab: &Lab, nodes: &[&Node], guest: Guest, console: &Console) -> Result<Seen, Status> {
     let vmid = guest.vmid();
     let asked = nodes.first().copied().ok_or_else(|| Status::unavailable("no node has power"))?;
-    let list = deadline(ListGuestsRequest {}, ANSWER);
+    let list = deadline(ListGuestsRequest::default(), ANSWER);
     // A linearizable read first: the replica has then all that was written before.
     let record = read(asked, &format!("migrations/{vmid}.json")).await?.is_some();
     let guests = StatusServiceClient::new(asked.gateway()).list_guests(list).await?.into_inner().guests;
