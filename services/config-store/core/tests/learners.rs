@@ -201,6 +201,32 @@ fn on_a_slow_ring_a_source_has_three_times_the_delivery_time_of_the_request() {
     assert_ne!(source(&world), asked);
 }
 
+/// The state after 5 s of a node that has missed some writes, if all its direct calls hang and its messages take this long to reach the others.
+fn with_hanging_calls(transit: Duration) -> State {
+    let mut world = synced(3);
+    write_files(&mut world, 2, 1);
+    world.kill_process(node(3));
+    world.drain();
+    write_files(&mut world, 2, 2);
+    world.calls = Calls::Held;
+    world.start_process(node(3));
+    world.drain();
+    for _ in 0..2 {
+        assert!(world.replica(node(3)).catch_up_progress().unwrap().is_direct);
+        world.pass(Duration::from_millis(2500));
+        world.drain_alone(node(3));
+        world.pass(transit);
+        world.drain();
+    }
+    world.replica(node(3)).state()
+}
+
+#[test]
+fn a_returning_node_whose_direct_calls_all_hang_uses_the_ring_unless_that_is_slow() {
+    assert_eq!(with_hanging_calls(Duration::ZERO), State::Synced);
+    assert_eq!(with_hanging_calls(Duration::from_millis(200)), State::Synchronising);
+}
+
 #[test]
 fn a_learner_behind_a_slow_link_waits_longer_and_stays_off_the_ring() {
     let mut world = with_learner(3);

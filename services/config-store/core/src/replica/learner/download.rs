@@ -36,8 +36,10 @@ pub(super) struct Download {
     pub(super) source: NodeId,
     /// When the snapshot was requested.
     pub(super) requested: Instant,
-    /// The shortest timeout of a response through the ring, once that request is delivered.
-    pub(super) ring_timeout: Duration,
+    /// How long the ring took to deliver that request; zero until then.
+    pub(super) delivery: Duration,
+    /// How long its response took. Unlike the local delivery, that includes the link.
+    pub(super) opening: Option<Duration>,
     /// When the outstanding request times out.
     pub(super) deadline: Option<Instant>,
     /// From the place in the order at which the snapshot is taken.
@@ -56,7 +58,8 @@ impl Download {
             id,
             source,
             requested,
-            ring_timeout: Duration::ZERO,
+            delivery: Duration::ZERO,
+            opening: None,
             deadline: Some(deadline),
             backlog: None,
             header: None,

@@ -29,6 +29,7 @@ use crate::{
     io::{Output, Progress},
     message::Message,
     transfer::bucket_sums,
+    tree::EMPTY_VERSION,
 };
 
 /// How long a source has to open a snapshot, from the delivery of the request, by the number of earlier timeouts. The first two are
@@ -38,6 +39,8 @@ const OPEN_TIMEOUTS_MS: &[u64] = &[1000, 1000, 2000, 4000, 8000, 16_000, 32_000,
 const PIECE_TIMEOUTS_MS: &[u64] = &[2500, 2500, 20_000, 40_000, 80_000];
 /// A response through the ring gets at least this many times as long as the delivery of the request for the snapshot took.
 const RING_DELIVERIES: u32 = 3;
+/// If that request, with its 8 KiB of sums, gets its response within this time, the ring carries a piece within the first timeout.
+const FAST_OPENING: Duration = Duration::from_millis(75);
 /// The longest wait for the ring.
 const RING_TIMEOUT_MAX: Duration = Duration::from_secs(80);
 /// After this many failed point-to-point calls in a row, the snapshot comes through the group.
@@ -76,6 +79,16 @@ impl Learner {
         Duration::from_millis(schedule_ms[self.timeouts.min(schedule_ms.len() - 1)])
     }
 
+    /// Counts a timeout. A direct call that times out may be on a slow link, where pieces on the ring would delay all writes. So it
+    /// counts as failed only if the ring is fast, and the replica lacks only a part of the history.
+    fn timed_out(&mut self) {
+        self.timeouts = self.timeouts.saturating_add(1);
+        let opening = self.download.as_ref().and_then(|download| download.opening);
+        let is_fast = !self.compares_all && opening.is_some_and(|time| time <= FAST_OPENING);
+        let suits_ring = is_fast && self.common > EMPTY_VERSION;
+        self.direct_failures += u32::from(suits_ring && self.is_direct());
+    }
+
     fn is_direct(&self) -> bool {
         self.direct_failures < DIRECT_FAILURES_MAX
     }
@@ -107,6 +120,11 @@ impl Learner {
             (None, _) => {}
         }
     }
+}
+
+/// The shortest timeout of a response through the ring.
+fn ring_timeout(download: &Download) -> Duration {
+    (download.delivery * RING_DELIVERIES).min(RING_TIMEOUT_MAX)
 }
 
 impl Replica {
@@ -148,7 +166,7 @@ impl Replica {
         if let Phase::Learning(learner) = &mut self.phase
             && learner.deadline().is_some_and(|deadline| deadline <= now)
         {
-            learner.timeouts = learner.timeouts.saturating_add(1);
+            learner.timed_out();
             self.download_failed(now, "the source did not respond");
         }
         let Phase::Learning(learner) = &mut self.phase else { return };
@@ -157,7 +175,7 @@ impl Replica {
         if download.deadline.is_some() || !self.staging.has_room() {
             return;
         }
-        download.deadline = Some(now + if is_direct { timeout } else { timeout.max(download.ring_timeout) });
+        download.deadline = Some(now + if is_direct { timeout } else { timeout.max(ring_timeout(download)) });
         let (peer, transfer) = (download.source, download.id);
         let request =
             Request { learner: self.settings.node, transfer, query: download.next_query() }.encode();
@@ -190,9 +208,8 @@ impl Replica {
         let timeout = learner.timeout(OPEN_TIMEOUTS_MS);
         if let Some(download) = learner.download.as_mut().filter(|download| download.id == transfer) {
             download.backlog = Some(Backlog::default());
-            download.ring_timeout =
-                (now.saturating_duration_since(download.requested) * RING_DELIVERIES).min(RING_TIMEOUT_MAX);
-            download.deadline = Some(now + timeout.max(download.ring_timeout));
+            download.delivery = now.saturating_duration_since(download.requested);
+            download.deadline = Some(now + timeout.max(ring_timeout(download)));
         }
     }
 
@@ -231,6 +248,7 @@ impl Replica {
         let Phase::Learning(learner) = &mut self.phase else { return };
         let Some(download) = &mut learner.download else { return };
         self.stats.transfer_bytes_received += chunk.bytes.len() as u64;
+        download.opening.get_or_insert(now.saturating_duration_since(download.requested));
         let staged = self.staging.size();
         if let Err(error) = download.receive(chunk, &self.tree, &mut self.staging, &mut self.builder) {
             return self.download_failed(now, &error.to_string());
