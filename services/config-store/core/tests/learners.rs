@@ -1,6 +1,6 @@
-//! Slow and far-behind members: the others go on writing, and they enter the running epoch on their own.
+//! Slow and far-behind members: they join the running epoch while the others continue to write.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ fn fetch_pieces(world: &mut World, count: usize) {
 }
 
 fn finish(world: &mut World) {
-    world.calls = Calls::Answered;
+    world.calls = Calls::Served;
     world.run_until("all in sync", 1, |world| world.all_synced() && world.same_trees());
 }
 
@@ -172,7 +172,7 @@ fn time_with_two_hung_sources(after_opening: bool) -> Duration {
         world.pass(Duration::from_millis(100));
         world.drain();
     }
-    world.calls = Calls::Answered;
+    world.calls = Calls::Served;
     world.drain();
     assert_eq!(world.replica(node(7)).state(), State::Synced);
     world.now - started
@@ -191,14 +191,14 @@ fn on_a_slow_ring_a_source_has_three_times_the_delivery_time_of_the_request() {
     world.calls = Calls::Failing;
     world.fetch(node(3));
     world.calls = Calls::Held;
-    let asked = source(&world);
-    world.machines.get_mut(&asked).unwrap().stopped = true;
+    let queried = source(&world);
+    world.machines.get_mut(&queried).unwrap().stopped = true;
     world.pass(Duration::from_secs(2));
     world.drain();
     world.pass(Duration::from_millis(5900));
-    assert_eq!(source(&world), asked);
+    assert_eq!(source(&world), queried);
     world.pass(Duration::from_millis(100));
-    assert_ne!(source(&world), asked);
+    assert_ne!(source(&world), queried);
 }
 
 /// The state after 5 s of a node that has missed some writes, if all its direct calls hang and its messages take this long to reach the others.
@@ -248,7 +248,7 @@ fn a_learner_behind_a_slow_link_waits_longer_and_stays_off_the_ring() {
 }
 
 #[test]
-fn a_learner_keeps_what_it_has_fetched_when_the_ring_changes() {
+fn a_learner_keeps_fetched_contents_when_the_ring_changes() {
     let mut world = with_learner(40);
     fetch_pieces(&mut world, 10);
     world.put(node(1), "f0", b"changed");
@@ -268,7 +268,7 @@ fn a_learner_that_crashes_is_still_blank_and_its_staged_contents_are_removed() {
     fetch_pieces(&mut world, 10);
     assert_eq!(content_keys(&world, 3), 26);
 
-    // Node 2 leaves. It and the lost disk may be the only ones to have had a write.
+    // Node 2 leaves. It and the lost disk may have held the only copies of a write.
     world.power_off(node(3));
     world.start_process(node(3));
     world.partition(&[vec![node(1), node(3)], vec![node(2)]]);
@@ -286,7 +286,7 @@ fn a_learner_that_crashes_is_still_blank_and_its_staged_contents_are_removed() {
 fn a_learner_stores_small_batches_and_waits_for_its_disk() {
     let mut world = with_learner(400);
     world.machines.get_mut(&node(3)).unwrap().disk_hangs = true;
-    world.calls = Calls::Answered;
+    world.calls = Calls::Served;
     world.drain();
     let fetched = world.replica(node(3)).catch_up_progress().unwrap().bytes;
     assert!((16 << 20..17 << 20).contains(&fetched), "{fetched}");
@@ -311,7 +311,7 @@ fn a_rewrite_of_a_learners_store_has_the_staged_contents() {
 }
 
 #[test]
-fn after_more_writes_than_it_keeps_a_learner_fetches_a_newer_snapshot() {
+fn a_learner_whose_backlog_overflows_fetches_a_newer_snapshot() {
     let mut world = with_learner(10);
     for fill in 0..70 {
         world.put(node(1), "busy", &vec![fill; 1_000_000]);
@@ -345,16 +345,16 @@ fn a_learner_keeps_its_own_writes_as_a_conflict_copy() {
 
 #[test]
 fn a_hung_disk_delays_an_epoch_briefly_and_its_node_follows_it() {
-    for (sick, has_batch_in_flight) in [(1, false), (1, true), (3, false), (3, true)] {
+    for (hung, has_batch_in_flight) in [(1, false), (1, true), (3, false), (3, true)] {
         let mut world = synced(3);
-        world.machines.get_mut(&node(sick)).unwrap().disk_hangs = true;
+        world.machines.get_mut(&node(hung)).unwrap().disk_hangs = true;
         if has_batch_in_flight {
             write_time(&mut world, 2);
         }
         world.partition(&[world.ids()]);
 
         assert_eq!(write_time(&mut world, 2), Duration::from_millis(150));
-        assert_eq!(world.replica(node(sick)).stats().epochs_followed, 1);
+        assert_eq!(world.replica(node(hung)).stats().epochs_followed, 1);
         assert!(write_time(&mut world, sick) <= Duration::from_secs(1));
         assert!(world.all_synced() && world.same_trees());
     }
@@ -440,7 +440,7 @@ fn the_last_of_32_members_requests_a_round_soon_after_one_that_it_cannot_follow(
 }
 
 #[test]
-fn members_that_take_turns_in_being_slow_do_not_restart_a_round_again_and_again() {
+fn members_that_are_slow_in_turn_do_not_restart_a_round_repeatedly() {
     let mut world = synced(9);
     world.partition(&[world.ids()]);
     // Each one pauses just before a restart would be due after 150 ms.
@@ -485,7 +485,7 @@ fn after_a_start_of_all_nodes_a_slow_one_gets_the_full_timeout() {
 }
 
 #[test]
-fn with_an_older_release_in_the_group_nobody_becomes_a_learner() {
+fn with_an_older_release_in_the_group_no_node_becomes_a_learner() {
     for old in [1, 3] {
         let mut world = synced(3);
         world.kill_process(node(old));

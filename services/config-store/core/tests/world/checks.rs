@@ -19,7 +19,7 @@ use quorate_types::NodeId;
 #[derive(Debug, Default)]
 pub struct Checks {
     trees: BTreeMap<(Epoch, u64), (ChainHash, Checksum)>,
-    shown: BTreeMap<u64, Change>,
+    published: BTreeMap<u64, Change>,
     watched: BTreeMap<NodeId, u64>,
     readers: BTreeMap<NodeId, Tree>,
     /// A node's committed version and its tree's version when it was loaded.
@@ -30,7 +30,7 @@ pub struct Checks {
     acknowledged: BTreeMap<RequestId, Applied>,
     highest_acknowledged: u64,
     histories: BTreeMap<NodeId, BTreeMap<u64, RequestId>>,
-    must_be_kept: BTreeMap<NodeId, BTreeSet<RequestId>>,
+    awaiting_conflict_copy: BTreeMap<NodeId, BTreeSet<RequestId>>,
     /// Set by tests that corrupt messages at random or fork the history: the only guarantee is that no replica panics.
     pub skip_invariants: bool,
     /// Set by tests that corrupt a replica deliberately: histories are not compared.
@@ -49,7 +49,7 @@ impl Checks {
         self.watched.remove(&id);
         self.readers.remove(&id);
         self.histories.remove(&id);
-        self.must_be_kept.remove(&id);
+        self.awaiting_conflict_copy.remove(&id);
     }
 
     pub fn output(&mut self, id: NodeId, output: &Output) {
@@ -57,7 +57,7 @@ impl Checks {
             Output::Changed(_) | Output::Reply { .. } if self.skip_invariants => {}
             Output::Reply { handle, reply } => self.reply(*handle, reply),
             Output::Changed(changes) => {
-                assert!(!changes.last().unwrap().more, "node {id}: watchers see half of a transaction");
+                assert!(!changes.last().unwrap().more, "node {id}: watchers see a partial transaction");
                 changes.iter().for_each(|change| self.change(id, change));
             }
             Output::WatchReset { version } => {
@@ -84,10 +84,10 @@ impl Checks {
             return;
         }
         let known = *self.trees.entry((replica.epoch(), version)).or_insert(now);
-        assert_eq!(known, now, "node {id}: another history at {} version {version}", replica.epoch());
+        assert_eq!(known, now, "node {id}: history mismatch at {} version {version}", replica.epoch());
         assert_eq!(replica.log().tip(), version);
         let last = replica.log().get(version);
-        assert!(!last.is_some_and(|last| last.change.more), "node {id} has half of a transaction");
+        assert!(!last.is_some_and(|last| last.change.more), "node {id} has a partial transaction");
         self.compare_history(id, replica);
     }
 
@@ -108,7 +108,7 @@ impl Checks {
         // Versions before the start of the winner's log cannot be checked.
         let lost = history.range(replica.log().first()..).map(|(_, request)| request);
         let lost = lost.filter(|request| !now.contains(request)).copied();
-        self.must_be_kept.entry(id).or_default().extend(lost);
+        self.awaiting_conflict_copy.entry(id).or_default().extend(lost);
         *history = new;
     }
 
@@ -122,14 +122,14 @@ impl Checks {
                 _ => None,
             })
             .collect();
-        if let Some(lost) = self.must_be_kept.get_mut(&id) {
+        if let Some(lost) = self.awaiting_conflict_copy.get_mut(&id) {
             lost.retain(|request| !records.contains(request));
             let first = lost.first();
             assert_eq!(first, None, "node {id}: {} requests are lost without a conflict copy", lost.len());
         }
     }
 
-    /// A reader starts from what its node loaded and follows from there.
+    /// Applies committed steps to the node's reader, which starts from the tree loaded from disk.
     fn committed(&mut self, id: NodeId, steps: &[Replacement]) {
         let Some(reader) = self.readers.get_mut(&id) else { return };
         for step in steps {
@@ -144,31 +144,31 @@ impl Checks {
             let now = reader.version();
             assert!(
                 now >= before || rolled_back,
-                "node {id}: readers see the tree go back from {before} to {now}"
+                "node {id}: the readers' tree was rolled back from {before} to {now}"
             );
             let known = *self.read.entry(reader.version()).or_insert(reader.checksum());
             assert_eq!(
                 known,
                 reader.checksum(),
-                "node {id}: readers see another tree at {}",
+                "node {id}: readers see a different tree at {}",
                 reader.version()
             );
         }
     }
 
-    /// Once everything is committed, readers see all of it.
+    /// Asserts that readers see the replica's current tree. Valid only once all writes are committed.
     pub fn readers_see(&self, id: NodeId, replica: &Replica) {
         let reader = &self.readers[&id];
         assert_eq!(
             (reader.version(), reader.checksum()),
             (replica.tree().version(), replica.tree().checksum()),
-            "node {id}: readers see an old tree"
+            "node {id}: readers see a stale tree"
         );
     }
 
     fn change(&mut self, id: NodeId, change: &Change) {
-        let known = self.shown.entry(change.version).or_insert_with(|| change.clone());
-        assert_eq!(known, change, "node {id}: a watch went back");
+        let known = self.published.entry(change.version).or_insert_with(|| change.clone());
+        assert_eq!(known, change, "node {id}: a published change was rolled back");
         if let Some(last) = self.watched.insert(id, change.version) {
             assert_eq!(last + 1, change.version, "node {id}: a watch has a gap");
         }
@@ -183,7 +183,7 @@ impl Checks {
             None => assert!(applied.version >= highest, "barrier {handle} is stale"),
             Some(request) => {
                 let known = self.acknowledged.entry(request).or_insert_with(|| applied.clone());
-                assert_eq!(known, applied, "request {request} was acknowledged twice, differently");
+                assert_eq!(known, applied, "request {request} was acknowledged twice with different results");
             }
         }
         self.highest_acknowledged = self.highest_acknowledged.max(applied.version);
@@ -197,7 +197,7 @@ impl Checks {
         self.acknowledged.len()
     }
 
-    /// Requests whose outcome their callers do not know.
+    /// The number of requests that failed with `OutcomeUnknown`.
     pub fn unknown_count(&self) -> usize {
         self.replies.values().filter(|reply| **reply == Err(RequestError::OutcomeUnknown)).count()
     }

@@ -23,7 +23,7 @@ pub struct Machine {
     pub fetches: VecDeque<(NodeId, u64, Bytes)>,
     /// Events that the ring delivered, not yet taken by the process.
     pub inbox: VecDeque<Event>,
-    /// How much of the ring's order was delivered.
+    /// The number of the ring's events delivered so far.
     pub cursor: usize,
     /// The quorum service's view, not yet delivered.
     pub view: Option<QuorumView>,
@@ -33,7 +33,7 @@ pub struct Machine {
     pub disk_hangs: bool,
     /// The process runs a version with an incompatible message format.
     pub upgraded: bool,
-    /// The protocol level of its release, if not that of this one.
+    /// The protocol level of its release; `None` means `Level::OURS`.
     pub level: Option<Level>,
 }
 
@@ -51,7 +51,7 @@ impl Machine {
         for ((space, key), value) in &self.disk {
             loader.add(*space, key, value.clone()).unwrap();
         }
-        let image = loader.finish().expect("every batch leaves a disk that can be loaded");
+        let image = loader.finish().expect("the disk is loadable after every batch");
         let settings =
             Settings { level: self.level.unwrap_or(Level::OURS), ..Settings::new(id, incarnation) };
         self.replica = Some(Replica::load(settings, image));

@@ -3,8 +3,8 @@
 //!
 //! `checks.rs` checks the invariants after every input.
 
-#![allow(dead_code, unreachable_pub, reason = "each test uses a part")]
-#![allow(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
+#![allow(dead_code, unreachable_pub, reason = "each test uses only some of the helpers")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod checks;
 mod machine;
@@ -61,7 +61,7 @@ pub enum Hints {
 /// How point-to-point requests are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Calls {
-    Answered,
+    Served,
     Failing,
     /// They wait for [`World::fetch`].
     Held,
@@ -88,7 +88,7 @@ pub struct World {
 }
 
 impl World {
-    /// `count` machines in one ring, replicas running, nothing delivered yet.
+    /// Creates `count` hosts in one ring, with running replicas and no events delivered yet.
     pub fn new(seed: u64, count: u32) -> Self {
         let ids: BTreeSet<NodeId> = (1..=count).map(node).collect();
         let machines = ids.iter().map(|id| (*id, Machine::default())).collect();
@@ -100,7 +100,7 @@ impl World {
             checks: Checks::default(),
             cut_off: false,
             hints: Hints::Ordered,
-            calls: Calls::Answered,
+            calls: Calls::Served,
             rule: |_| {},
             next_seq: 4,
             next_handle: 1,
@@ -229,7 +229,7 @@ impl World {
         self.input(id, Input::GroupLost);
     }
 
-    /// Each running process joins or leaves the group as its replica wants, like the driver.
+    /// Each running process joins or leaves the group according to `Replica::wants_group`, as the driver does.
     pub fn follow_wants_group(&mut self) {
         for id in self.ids() {
             let is_member = self.components.iter().any(|component| component.group.contains(&id));
@@ -357,40 +357,39 @@ impl World {
         true
     }
 
-    /// The ring delivers up to `most` events to this member's process.
-    pub fn deliver(&mut self, id: NodeId, most: usize) -> bool {
+    /// The ring delivers up to `limit` events to this member's process.
+    pub fn deliver(&mut self, id: NodeId, limit: usize) -> bool {
         let Some(index) = self.components.iter().position(|component| component.group.contains(&id)) else {
             return false;
         };
         let component = &mut self.components[index];
         let machine = self.machines.get_mut(&id).unwrap();
-        let end = component.order.len().min(machine.cursor + most);
+        let end = component.order.len().min(machine.cursor + limit);
         let events = component.order[machine.cursor..end].to_vec();
         machine.cursor = end;
         let ring = component.ring;
-        let answered =
-            component.confirmations.extract_if(.., |(from, after, _)| *from == id && *after <= end);
-        let answers: Vec<_> = answered.map(|(_, _, request)| Event::Confirmed { ring, request }).collect();
-        let any = !events.is_empty() || !answers.is_empty();
+        let ready = component.confirmations.extract_if(.., |(from, after, _)| *from == id && *after <= end);
+        let confirmed: Vec<_> = ready.map(|(_, _, request)| Event::Confirmed { ring, request }).collect();
+        let any = !events.is_empty() || !confirmed.is_empty();
         machine.inbox.extend(events);
-        machine.inbox.extend(answers);
+        machine.inbox.extend(confirmed);
         any
     }
 
-    /// The process takes up to `most` events from its inbox, as one batch.
-    pub fn consume(&mut self, id: NodeId, most: usize) -> bool {
+    /// The process takes up to `limit` events from its inbox, as one batch.
+    pub fn consume(&mut self, id: NodeId, limit: usize) -> bool {
         let machine = self.machines.get_mut(&id).unwrap();
         if machine.stopped || !machine.is_running() {
             return false;
         }
-        let count = machine.inbox.len().min(most);
+        let count = machine.inbox.len().min(limit);
         let events: Vec<Event> = machine.inbox.drain(..count).collect();
         for event in events {
             let input = match event {
                 Event::Members { ring, members } => Input::Members { ring, members },
                 Event::Transitional => Input::Transitional,
                 Event::Message { from, payload } => {
-                    Input::Message { from, payload: self.as_read_by(id, from, payload) }
+                    Input::Message { from, payload: self.payload_for(id, from, payload) }
                 }
                 Event::Hint { from, payload } => Input::Hint { from, payload },
                 Event::Confirmed { ring, request } => Input::Confirmed { ring, request },
@@ -404,7 +403,7 @@ impl World {
     }
 
     /// Programs of different versions see an unknown format in each other's messages.
-    fn as_read_by(&self, id: NodeId, from: NodeId, payload: Bytes) -> Bytes {
+    fn payload_for(&self, id: NodeId, from: NodeId, payload: Bytes) -> Bytes {
         if self.machines[&id].upgraded == self.machines[&from].upgraded {
             return payload;
         }
@@ -479,7 +478,7 @@ impl World {
         handle
     }
 
-    /// A request id that was not used before.
+    /// Returns an unused request id.
     pub fn fresh_id(&self) -> [u8; 16] {
         let mut id = [0; 16];
         id[..8].copy_from_slice(&self.next_handle.to_le_bytes());
@@ -518,7 +517,7 @@ impl World {
         }
     }
 
-    /// Only this member sends, receives and stores.
+    /// Like `drain`, but only this member sends, receives and stores.
     pub fn drain_alone(&mut self, id: NodeId) {
         while self.send(id) | self.deliver(id, usize::MAX / 2) | self.consume(id, usize::MAX) | self.store(id)
         {
