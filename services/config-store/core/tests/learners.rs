@@ -355,7 +355,7 @@ fn a_hung_disk_delays_an_epoch_briefly_and_its_node_follows_it() {
 
         assert_eq!(write_time(&mut world, 2), Duration::from_millis(150));
         assert_eq!(world.replica(node(hung)).stats().epochs_followed, 1);
-        assert!(write_time(&mut world, sick) <= Duration::from_secs(1));
+        assert!(write_time(&mut world, hung) <= Duration::from_secs(1));
         assert!(world.all_synced() && world.same_trees());
     }
 }
