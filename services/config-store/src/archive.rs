@@ -37,13 +37,13 @@ impl ArchiveReason {
 /// Archives a store and returns its new path. Only the newest archives of each kind are kept.
 ///
 /// # Errors
-/// [`Error::SetAside`].
+/// [`Error::Archive`].
 pub(crate) fn archive_store(store: &Path, why: ArchiveReason) -> Result<PathBuf, Error> {
     let name = format!("tree.{}.{}", why.name(), clock::now());
     let names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}.{number}")));
     let backup = names.map(|name| store.with_file_name(name)).find(|path| !path.exists());
     let backup = backup.expect("an endless list of names has one that is free");
-    std::fs::rename(store, &backup).map_err(|source| Error::SetAside { path: backup.clone(), source })?;
+    std::fs::rename(store, &backup).map_err(|source| Error::Archive { path: backup.clone(), source })?;
     prune(&backup, why);
     Ok(backup)
 }
@@ -85,12 +85,12 @@ fn archived_at(path: &Path, why: ArchiveReason) -> Option<(u64, u64)> {
 /// Writes the lost-store marker and prunes the damaged archives. Must be called before the store is archived.
 ///
 /// # Errors
-/// [`Error::SetAside`] if the marker cannot be written.
+/// [`Error::Archive`] if the marker cannot be written.
 pub(crate) fn mark_lost(store: &Path) -> Result<(), Error> {
     prune(store, ArchiveReason::Damaged);
     let path = marker_path(store);
     let written = std::fs::File::create(&path).and_then(|file| file.sync_all());
-    written.map_err(|source| Error::SetAside { path, source })
+    written.map_err(|source| Error::Archive { path, source })
 }
 
 /// Whether the store was lost and the replica has not been in sync since. True if the marker cannot be examined.
@@ -122,7 +122,7 @@ mod tests {
         let store = dir.path().join("tree");
         let mut backups = std::collections::BTreeSet::new();
         for _ in 0..3 {
-            std::fs::create_dir(&store).expect("made");
+            std::fs::create_dir(&store).expect("created");
             backups.insert(archive_store(&store, ArchiveReason::BeforeJoin).expect("moved"));
         }
         assert_eq!(backups.len(), 3);
@@ -148,7 +148,7 @@ mod tests {
         for first in [5, clock::now() + 1000] {
             let dir = tempfile::tempdir().expect("temporary directory");
             let make = |name: &str| {
-                std::fs::create_dir_all(dir.path().join(name).join("content")).expect("made");
+                std::fs::create_dir_all(dir.path().join(name).join("content")).expect("created");
                 dir.path().join(name)
             };
             let old: Vec<PathBuf> =
@@ -164,7 +164,7 @@ mod tests {
     fn ten_damaged_stores_are_kept_and_none_is_pruned_before_the_replica_is_in_sync() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let make = |name: &str| {
-            std::fs::create_dir(dir.path().join(name)).expect("made");
+            std::fs::create_dir(dir.path().join(name)).expect("created");
             dir.path().join(name)
         };
         let joined = make("tree.before-join.0");

@@ -63,7 +63,7 @@ impl Committer {
         operation: Operation,
         context: WriteContext<'_>,
     ) -> Result<(Applied, Option<Entry>), Error> {
-        let (write, span) = self.prepared(operation, context).await?;
+        let (write, span) = self.prepare(operation, context).await?;
         self.replica.write(write).instrument(span).await
     }
 
@@ -79,16 +79,12 @@ impl Committer {
         context: WriteContext<'_>,
         sync_deadline: Option<Instant>,
     ) -> Result<(Applied, Vec<Change>), Error> {
-        let (write, span) = self.prepared(operation, context).await?;
+        let (write, span) = self.prepare(operation, context).await?;
         self.replica.transact(Write { sync_deadline, ..write }).instrument(span).await
     }
 
     /// Validates a write and starts the span whose context is propagated to every node.
-    async fn prepared(
-        &self,
-        operation: Operation,
-        context: WriteContext<'_>,
-    ) -> Result<(Write, Span), Error> {
+    async fn prepare(&self, operation: Operation, context: WriteContext<'_>) -> Result<(Write, Span), Error> {
         let WriteContext { id, deadline, caller } = context;
         if let Some(content) = self.new_content(&operation, LIMITS_CFG) {
             limits::check_line_ends(&content).map_err(|error| Error::Entry(OperationError::Limits(error)))?;

@@ -34,15 +34,15 @@ use crate::{
 };
 
 /// Lower bound of the timeout for a ring to form with a new file. The timeout grows with the failure detection time.
-const BOUND: Duration = Duration::from_secs(10);
+const RING_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 /// That timeout as a multiple of the failure detection time.
-const DETECTIONS: u32 = 4;
+const RING_TIMEOUT_FACTOR: u32 = 4;
 /// Interval for polling the local file, which an operator may edit.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between attempts to reconcile the copies.
-const RETRY: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout of a write that rolls a file back.
-const WRITE: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The writer of a rollback in the history of the file, by which `pvecm doctor` recognizes one.
 const CALLER: &str = "configd";
 
@@ -92,13 +92,13 @@ pub(crate) async fn follow_store(
     let mut task = Task {
         local: LocalFile::read(&parts.root),
         parts,
-        change: ConfChange::new(BOUND),
+        change: ConfChange::new(RING_TIMEOUT_MIN),
         active: None,
         running: None,
         offered: None,
         key: None,
         before: None,
-        back: None,
+        replacement: None,
         unusable: None,
         obstacle: None,
         rollback: journal.rollback.clone(),
@@ -112,7 +112,7 @@ pub(crate) async fn follow_store(
 }
 
 /// A file that replaces a rejected one in the config store.
-struct Back {
+struct Replacement {
     instead_of: ConfId,
     file: ConfFile,
 }
@@ -132,7 +132,7 @@ struct Task {
     key: Option<Bytes>,
     /// The file that was active before the last change.
     before: Option<ConfFile>,
-    back: Option<Back>,
+    replacement: Option<Replacement>,
     /// Why this node rejects the config store's file.
     unusable: Option<String>,
     /// Why the winning copy has not replaced the other.
@@ -237,9 +237,10 @@ impl Task {
         }
         // The other members have rolled back while this node was repeating its trial.
         let tried = self.change.trial().map(|trial| trial.conf);
-        let back = tried.zip(self.before.as_ref()).and_then(|(conf, before)| Back::of(conf, before));
-        if let Some(back) = back.filter(|back| back.file.id == file.id) {
-            self.announce_rollback(back.instead_of, "the other nodes have rolled it back".to_owned());
+        let replacement =
+            tried.zip(self.before.as_ref()).and_then(|(conf, before)| Replacement::of(conf, before));
+        if let Some(replacement) = replacement.filter(|replacement| replacement.file.id == file.id) {
+            self.announce_rollback(replacement.instead_of, "the other nodes have rolled it back".to_owned());
         }
         let is_risky = self.running.as_ref().is_some_and(|running| file.is_risky_after(running));
         let nodes = file.conf.nodes.iter().map(|node| node.id).collect();
@@ -282,13 +283,13 @@ impl Task {
         let Some(file) = self.offered.clone().filter(|file| file.id == conf) else { return };
         if let Some(ring) = self.parts.readers.ring().await {
             let worst = ring.detection_worst_case.and_then(|time| Duration::try_from(time).ok());
-            self.change.set_bound(BOUND.max(worst.unwrap_or_default() * DETECTIONS));
+            self.change.set_bound(RING_TIMEOUT_MIN.max(worst.unwrap_or_default() * RING_TIMEOUT_FACTOR));
         }
         self.change.set_overridden(self.parts.readers.is_overridden().await);
         let result = self.store(&file).await;
         if let Err(error) = &result {
             self.mark_unusable(error);
-            self.next_prepare = Instant::now() + RETRY;
+            self.next_prepare = Instant::now() + RETRY_INTERVAL;
         }
         self.feed(ConfInput::Prepared { conf, result: result.map_err(|error| chain(&error)) });
     }
@@ -299,15 +300,15 @@ impl Task {
         if is_aborted || Instant::now() < self.next_prepare {
             return;
         }
-        let refused = self.change.rejected_here();
-        let Some(file) = self.offered.as_ref().filter(|file| Some(file.id) == refused).cloned() else {
+        let rejected = self.change.rejected_here();
+        let Some(file) = self.offered.as_ref().filter(|file| Some(file.id) == rejected).cloned() else {
             return;
         };
         if self.store(&file).await.is_ok() {
             self.unusable = None;
             self.feed(ConfInput::Prepared { conf: file.id, result: Ok(()) });
         }
-        self.next_prepare = Instant::now() + RETRY;
+        self.next_prepare = Instant::now() + RETRY_INTERVAL;
     }
 
     async fn store(&self, file: &ConfFile) -> Result<(), Unusable> {
@@ -320,7 +321,8 @@ impl Task {
         if file.conf.node_named(self.parts.name.as_str()).is_none() {
             return Err(Unusable::NotListed(self.parts.name.clone()));
         }
-        let checked = self.parts.committer.check_with_ring(file.text.clone(), Instant::now() + WRITE).await;
+        let checked =
+            self.parts.committer.check_with_ring(file.text.clone(), Instant::now() + WRITE_TIMEOUT).await;
         checked.map_err(|error| match error {
             Error::ConfNotRunnable(why) => Unusable::NotRunnable(why),
             other => Unusable::NotRunnable(other.to_string()),
@@ -350,8 +352,8 @@ impl Task {
     }
 
     async fn abort_change(&mut self, conf: ConfId, reason: String) {
-        self.back = self.file_to_restore().and_then(|file| Back::of(conf, file));
-        if self.back.is_some() {
+        self.replacement = self.file_to_restore().and_then(|file| Replacement::of(conf, file));
+        if self.replacement.is_some() {
             self.announce_rollback(conf, reason);
             self.write_rollback().await;
         }
@@ -365,12 +367,16 @@ impl Task {
         }
         tracing::error!(config_version = conf.version, reason, "rolling back corosync.conf");
         self.parts.metrics.rolled_back.inc();
-        let Some(back) = self.before.take().and_then(|file| Back::of(conf, &file)) else { return };
-        let stored = back.file.store(&self.parts.root, None);
-        if let Err(error) = stored.and_then(|()| self.activate_staged(&back.file, "a rollback came first")) {
+        let Some(replacement) = self.before.take().and_then(|file| Replacement::of(conf, &file)) else {
+            return;
+        };
+        let stored = replacement.file.store(&self.parts.root, None);
+        if let Err(error) =
+            stored.and_then(|()| self.activate_staged(&replacement.file, "a rollback came first"))
+        {
             return self.mark_unusable(&error);
         }
-        self.back = Some(back);
+        self.replacement = Some(replacement);
         self.announce_rollback(conf, reason);
         self.parts.readers.reload(&self.parts.shutdown).await;
         self.write_rollback().await;
@@ -388,20 +394,20 @@ impl Task {
     /// Writes the rollback to the config store, unless the file has changed there. Retries until this node is
     /// writable.
     async fn write_rollback(&mut self) {
-        let Some(back) = &self.back else { return };
+        let Some(replacement) = &self.replacement else { return };
         let stored = StoredConf::read(&self.parts.view.tree());
-        if let Some(stored) = stored.filter(|stored| stored.file.id == back.instead_of) {
+        if let Some(stored) = stored.filter(|stored| stored.file.id == replacement.instead_of) {
             if !self.parts.status.is_quorate() {
                 return;
             }
-            if let Err(error) = self.write(&back.file, stored.version, CALLER).await {
+            if let Err(error) = self.write(&replacement.file, stored.version, CALLER).await {
                 return tracing::warn!(
                     error = chain(&error),
                     "cannot write corosync.conf to the config store yet"
                 );
             }
         }
-        self.back = None;
+        self.replacement = None;
     }
 
     /// Replaces the store's copy if its entry still has the version `replaces`.
@@ -412,12 +418,12 @@ impl Task {
             content: Bytes::from(file.text.clone()),
         };
         let context =
-            WriteContext { id: RequestId(rand::random()), deadline: Instant::now() + WRITE, caller };
+            WriteContext { id: RequestId(rand::random()), deadline: Instant::now() + WRITE_TIMEOUT, caller };
         self.parts.committer.commit(operation, context).await.map(drop)
     }
 }
 
-impl Back {
+impl Replacement {
     fn of(instead_of: ConfId, file: &ConfFile) -> Option<Self> {
         let file = file.with_version(instead_of.version.checked_add(1)?)?;
         Some(Self { instead_of, file })

@@ -17,13 +17,13 @@ use crate::identity::Identity;
 
 /// Why a change of the cluster's corosync.conf is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConfRefusal {
+pub enum ConfRejection {
     /// It is not UTF-8 text.
     #[error("it is not UTF-8")]
     NotText,
     /// It has parse or validation errors.
     #[error("it is invalid: {}", one_line(.0))]
-    Mistakes(ConfErrors),
+    Invalid(ConfErrors),
     /// It changes the cluster name.
     #[error("the cluster name cannot be changed from '{present}' to '{new}'")]
     OtherCluster {
@@ -61,20 +61,20 @@ pub enum ConfRefusal {
     Removed,
 }
 
-fn one_line(mistakes: &ConfErrors) -> String {
-    mistakes.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+fn one_line(errors: &ConfErrors) -> String {
+    errors.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
 /// Validates an operation on a tree, as seen from the node `name`. On a node without a cluster, the file only has to parse.
 ///
 /// # Errors
-/// [`ConfRefusal`]: the operation must not be performed.
+/// [`ConfRejection`]: the operation must not be performed.
 pub(crate) fn check(
     operation: &Operation,
     tree: &Tree,
     identity: &Identity,
     name: &NodeName,
-) -> Result<(), ConfRefusal> {
+) -> Result<(), ConfRejection> {
     let is_conf = |path: &ConfigPath| path.as_str() == COROSYNC_CONF;
     let in_cluster = identity.node.is_some();
     let conf: ConfigPath = COROSYNC_CONF.parse().expect("a plain name is a path");
@@ -89,18 +89,19 @@ pub(crate) fn check(
             if stale {
                 return Ok(());
             }
-            content_fits(content, present, identity, name).and_then(|()| names_stay(content, present, tree))
+            check_content(content, present, identity, name)
+                .and_then(|()| check_node_names(content, present, tree))
         }
         Operation::Rename { from, .. } if is_conf(from) && in_cluster && present.is_some() => {
-            Err(ConfRefusal::Removed)
+            Err(ConfRejection::Removed)
         }
         Operation::Rename { from, to, .. } if is_conf(to) => match tree.get(from) {
-            Some(new) => content_fits(new.content(), present, identity, name)
-                .and_then(|()| names_stay(new.content(), present, tree)),
+            Some(new) => check_content(new.content(), present, identity, name)
+                .and_then(|()| check_node_names(new.content(), present, tree)),
             None => Ok(()),
         },
         Operation::Delete { path, .. } if is_conf(path) && in_cluster && present.is_some() => {
-            Err(ConfRefusal::Removed)
+            Err(ConfRejection::Removed)
         }
         _ => Ok(()),
     }
@@ -113,7 +114,7 @@ fn check_transaction(
     tree: &Tree,
     identity: &Identity,
     name: &NodeName,
-) -> Result<(), ConfRefusal> {
+) -> Result<(), ConfRejection> {
     let touches = |one: &Operation| {
         let to = if let Operation::Rename { to, .. } = one { Some(to) } else { None };
         [Some(one.path()), to].into_iter().flatten().any(|path| path.as_str() == COROSYNC_CONF)
@@ -141,7 +142,7 @@ fn has_node_file(tree: &Tree, node: &str, file: &str) -> bool {
 }
 
 /// A node that has a certificate gets another name only through `pvecm rename`.
-fn names_stay(content: &Bytes, present: Option<&Entry>, tree: &Tree) -> Result<(), ConfRefusal> {
+fn check_node_names(content: &Bytes, present: Option<&Entry>, tree: &Tree) -> Result<(), ConfRejection> {
     let Some(present) = present.and_then(|present| read(present.content()).ok()) else { return Ok(()) };
     let conf = read(content)?;
     for old in present.nodes.iter().filter(|old| conf.node_named(old.name.as_str()).is_none()) {
@@ -149,42 +150,42 @@ fn names_stay(content: &Bytes, present: Option<&Entry>, tree: &Tree) -> Result<(
             && has_node_file(tree, old.name.as_str(), "pve-ssl.pem")
             && !is_being_renamed_to(tree, new.name.as_str())
         {
-            return Err(ConfRefusal::Renamed { old: old.name.clone(), new: new.name.clone() });
+            return Err(ConfRejection::Renamed { old: old.name.clone(), new: new.name.clone() });
         }
     }
     Ok(())
 }
 
-fn content_fits(
+fn check_content(
     content: &Bytes,
     present: Option<&Entry>,
     identity: &Identity,
     name: &NodeName,
-) -> Result<(), ConfRefusal> {
+) -> Result<(), ConfRejection> {
     let new = read(content)?;
     if identity.node.is_none() || present.is_some_and(|present| present.content() == content) {
         return Ok(());
     }
     if new.totem.cluster_name != identity.cluster {
         let (present, new) = (identity.cluster.clone(), new.totem.cluster_name);
-        return Err(ConfRefusal::OtherCluster { present, new });
+        return Err(ConfRejection::OtherCluster { present, new });
     }
     // An unparsable current file has no version to compare with: any valid file may replace it.
     let present = present.and_then(|present| read(present.content()).ok());
     if let Some(present) = present.map(|present| present.totem.config_version)
         && new.totem.config_version <= present
     {
-        return Err(ConfRefusal::VersionNotHigher { present, new: new.totem.config_version });
+        return Err(ConfRejection::VersionNotHigher { present, new: new.totem.config_version });
     }
     if new.node_named(name.as_str()).is_none() {
-        return Err(ConfRefusal::NotListed(name.clone()));
+        return Err(ConfRejection::NotListed(name.clone()));
     }
     Ok(())
 }
 
-fn read(content: &[u8]) -> Result<ClusterConf, ConfRefusal> {
-    let text = std::str::from_utf8(content).map_err(|_| ConfRefusal::NotText)?;
-    ClusterConf::parse(text).map_err(ConfRefusal::Mistakes)
+fn read(content: &[u8]) -> Result<ClusterConf, ConfRejection> {
+    let text = std::str::from_utf8(content).map_err(|_| ConfRejection::NotText)?;
+    ClusterConf::parse(text).map_err(ConfRejection::Invalid)
 }
 
 #[cfg(test)]
@@ -248,11 +249,11 @@ mod tests {
             put("other", Expect::Any, "x"),
         ]);
         let name = "hp1".parse().expect("a name");
-        check(operation, replica.tree(), &member(), &name).map_err(|refusal| refusal.to_string())
+        check(operation, replica.tree(), &member(), &name).map_err(|rejection| rejection.to_string())
     }
 
     #[test]
-    fn a_newer_file_of_the_same_cluster_is_accepted_and_other_files_are_nobodys_business() {
+    fn a_newer_file_of_the_same_cluster_is_accepted_and_other_files_are_not_validated() {
         assert_eq!(validate(&put("corosync.conf", Expect::Any, &text("lab", 4, "hp1"))), Ok(()));
         assert_eq!(
             validate(&put("corosync.conf", Expect::Any, &text("lab", 3, "hp1"))),
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_with_line_and_key() {
+    fn errors_are_reported_with_line_and_key() {
         let bad = text("lab", 4, "hp1").replace("nodeid: 1", "nodeid: one");
         let why = validate(&put("corosync.conf", Expect::Any, &bad)).unwrap_err();
         assert!(why.contains("line 10: nodelist.node.nodeid: 'one' is not an integer"), "{why}");
@@ -271,16 +272,16 @@ mod tests {
     }
 
     #[test]
-    fn another_name_an_old_version_and_a_list_without_this_node_are_refused() {
-        let refused = |text: String| validate(&put("corosync.conf", Expect::Any, &text)).unwrap_err();
-        assert!(refused(text("evil", 4, "hp1")).contains("from 'lab' to 'evil'"));
-        assert!(refused(text("lab", 3, "hp1") + "\n").ends_with("set it to 4"));
-        assert!(refused(text("lab", 4, "hp2")).contains("does not list this node, 'hp1'"));
+    fn another_name_an_old_version_and_a_list_without_this_node_are_rejected() {
+        let rejected = |text: String| validate(&put("corosync.conf", Expect::Any, &text)).unwrap_err();
+        assert!(rejected(text("evil", 4, "hp1")).contains("from 'lab' to 'evil'"));
+        assert!(rejected(text("lab", 3, "hp1") + "\n").ends_with("set it to 4"));
+        assert!(rejected(text("lab", 4, "hp2")).contains("does not list this node, 'hp1'"));
     }
 
     #[test]
     fn the_file_cannot_be_removed_and_a_rename_is_checked_like_a_write() {
-        let removed = Err(ConfRefusal::Removed.to_string());
+        let removed = Err(ConfRejection::Removed.to_string());
         let rename = |from: &str, to: &str| Operation::Rename {
             from: path(from),
             to: path(to),
@@ -293,15 +294,11 @@ mod tests {
         );
         assert_eq!(validate(&rename("corosync.conf", "away")), removed);
         assert!(validate(&rename("other", "corosync.conf")).unwrap_err().contains("line 1"));
-        assert_eq!(
-            validate(&rename("none", "corosync.conf")),
-            Ok(()),
-            "the tree says that it does not exist"
-        );
+        assert_eq!(validate(&rename("none", "corosync.conf")), Ok(()), "the tree reports the missing source");
     }
 
     #[test]
-    fn a_transaction_is_judged_step_by_step() {
+    fn a_transaction_is_validated_step_by_step() {
         let together = |operations: &[Operation]| {
             validate(&Operation::Transaction(Transaction::new(operations.to_vec()).expect("a few")))
         };
@@ -315,12 +312,16 @@ mod tests {
         let bad = put("new", Expect::Any, &text("evil", 4, "hp1"));
         assert_eq!(together(&[good.clone(), rename("new", "corosync.conf")]), Ok(()));
         assert!(together(&[bad, rename("new", "corosync.conf")]).unwrap_err().contains("to 'evil'"));
-        let removed = Err(ConfRefusal::Removed.to_string());
+        let removed = Err(ConfRejection::Removed.to_string());
         assert_eq!(together(&[rename("corosync.conf", "away"), rename("away", "corosync.conf")]), removed);
         let twice = put("corosync.conf", Expect::Any, &text("lab", 4, "hp1"));
         let again = put("corosync.conf", Expect::Any, &(text("lab", 4, "hp1") + "\n"));
         assert!(together(&[twice, again]).unwrap_err().ends_with("set it to 5"));
-        assert_eq!(together(&[good, put("other", Expect::Any, "x")]), Ok(()), "other files are free");
+        assert_eq!(
+            together(&[good, put("other", Expect::Any, "x")]),
+            Ok(()),
+            "other files are not validated"
+        );
     }
 
     #[test]
@@ -337,17 +338,22 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_cluster_has_only_to_give_a_file_that_can_be_read() {
+    fn on_a_standalone_node_the_file_only_has_to_parse() {
         let replica = replica(&[put("corosync.conf", Expect::Any, &text("lab", 3, "hp1"))]);
-        let (name, alone) = ("hp9".parse().expect("a name"), Identity { node: None, cluster: String::new() });
-        let judge = |operation: &Operation| check(operation, replica.tree(), &alone, &name);
-        assert_eq!(judge(&put("corosync.conf", Expect::Any, &text("new", 1, "hp9"))), Ok(()));
-        assert_eq!(judge(&Operation::Delete { path: path("corosync.conf"), expect: Expect::Any }), Ok(()));
-        assert!(judge(&put("corosync.conf", Expect::Any, "junk")).is_err());
+        let (name, standalone) =
+            ("hp9".parse().expect("a name"), Identity { node: None, cluster: String::new() });
+        let validate_standalone =
+            |operation: &Operation| check(operation, replica.tree(), &standalone, &name);
+        assert_eq!(validate_standalone(&put("corosync.conf", Expect::Any, &text("new", 1, "hp9"))), Ok(()));
+        assert_eq!(
+            validate_standalone(&Operation::Delete { path: path("corosync.conf"), expect: Expect::Any }),
+            Ok(())
+        );
+        assert!(validate_standalone(&put("corosync.conf", Expect::Any, "junk")).is_err());
     }
 
     #[test]
-    fn a_write_that_expects_a_version_still_to_come_is_judged() {
+    fn a_write_that_expects_a_future_version_is_validated() {
         let why = validate(&put("corosync.conf", Expect::Version(4), &text("lab", 5, "hp2"))).unwrap_err();
         assert!(why.contains("does not list this node"), "{why}");
     }

@@ -108,7 +108,7 @@ pub(crate) fn reloaded(version: u64) -> proto::Change {
 }
 
 /// Whether a change's old or new path is below a prefix.
-pub(crate) fn concerns(change: &Change, prefix: &ConfigPath) -> bool {
+pub(crate) fn matches_prefix(change: &Change, prefix: &ConfigPath) -> bool {
     is_below(&change.path, prefix) || change.from.as_ref().is_some_and(|from| is_below(from, prefix))
 }
 

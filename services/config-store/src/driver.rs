@@ -35,7 +35,7 @@ use crate::{
     local_conf::OfferedConf,
     local_override,
     metrics::StoreMetrics,
-    opening::{self, Place},
+    opening::{self, StoreLocation},
     rejection,
     replication::{Fetch, Fetched, Fetcher},
     rocks::StoreError,
@@ -138,8 +138,8 @@ impl Driver {
     /// Opens the store and loads the replica. If the store is read-only, so is the replica until the store is writable again.
     pub(crate) fn open(parts: Parts) -> Result<Self, Error> {
         let identity = parts.identities.read()?;
-        let place = Place { path: &parts.store_path, repair: parts.identities.has_peers()? };
-        let (opened, failure) = opening::open_or_read(place, &identity)?;
+        let location = StoreLocation { path: &parts.store_path, repair: parts.identities.has_peers()? };
+        let (opened, failure) = opening::open_or_read(location, &identity)?;
         tracing::info!(version = opened.replica.tree().version(), checksum = %opened.replica.tree().checksum(), standalone = identity.node.is_none(), "replica loaded");
         log_repair(&parts.status, opened.damaged.as_deref());
         parts.view.reset(opened.replica.tree().clone());
@@ -274,8 +274,8 @@ impl Driver {
     fn write(&mut self, write: Write, pending: PendingReply) {
         let tree = self.replica.tree();
         let name = self.parts.identities.name();
-        if let Err(refusal) = conf_guard::check(&write.operation, tree, &self.identity, name) {
-            return pending.fail(Error::ConfRefused(refusal));
+        if let Err(rejection) = conf_guard::check(&write.operation, tree, &self.identity, name) {
+            return pending.fail(Error::ConfRejected(rejection));
         }
         let mut extensions = Extensions::default();
         if !write.caller.is_empty() {
@@ -450,8 +450,8 @@ impl Driver {
     fn install(&mut self, identity: Identity, resumes: bool) -> Result<(), Error> {
         // A damaged store is discarded only if other copies are known to exist.
         let repair = self.parts.identities.has_peers().unwrap_or(false);
-        let place = Place { path: &self.parts.store_path, repair };
-        let opened = opening::open(place, &identity)?;
+        let location = StoreLocation { path: &self.parts.store_path, repair };
+        let opened = opening::open(location, &identity)?;
         log_repair(&self.parts.status, opened.damaged.as_deref());
         self.replica = opened.replica;
         self.set_gateway_address_file();
@@ -697,9 +697,9 @@ impl Driver {
 
     fn offer_conf(&self, tree: &Tree) {
         let path: ConfigPath = COROSYNC_CONF.parse().expect("a plain name is a path");
-        let key: ConfigPath = RING_KEY_PATH.parse().expect("a plain path is one");
+        let key: ConfigPath = RING_KEY_PATH.parse().expect("a constant path is valid");
         let content = |path| tree.get(path).map(|entry| entry.content().clone());
-        let device: ConfigPath = DEVICE_CREDENTIALS_PATH.parse().expect("a plain path is one");
+        let device: ConfigPath = DEVICE_CREDENTIALS_PATH.parse().expect("a constant path is valid");
         let offered = content(&path).map(|conf| {
             let (key, device) = (content(&key), content(&device));
             OfferedConf { conf, key, device }

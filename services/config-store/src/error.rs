@@ -35,7 +35,7 @@ pub enum Error {
     },
     /// The old tree cannot be archived.
     #[error("cannot archive the previous config store as {path}")]
-    SetAside {
+    Archive {
         /// The archive's path.
         path: PathBuf,
         /// The I/O error.
@@ -88,7 +88,7 @@ pub enum Error {
     Entry(OperationError),
     /// The new corosync.conf failed validation.
     #[error("corosync.conf was rejected, nothing was changed")]
-    ConfRefused(#[source] crate::conf_guard::ConfRefusal),
+    ConfRejected(#[source] crate::conf_guard::ConfRejection),
     /// This node's ring could not run with it.
     #[error("corosync.conf was rejected, nothing was changed: {0}")]
     ConfNotRunnable(String),
@@ -176,8 +176,8 @@ impl Error {
         match self {
             Self::Store(_) | Self::Thread(_) => Reason::StoreFailed,
             Self::ReadConf { .. } | Self::Conf { .. } => Reason::ConfigInvalid,
-            Self::ConfRefused(_) | Self::ConfNotRunnable(_) => Reason::ConfigurationInvalid,
-            Self::SetAside { .. } => Reason::TreeNotSetAside,
+            Self::ConfRejected(_) | Self::ConfNotRunnable(_) => Reason::ConfigurationInvalid,
+            Self::Archive { .. } => Reason::TreeNotSetAside,
             Self::Stopped => Reason::Stopped,
             Self::Path { .. } | Self::Shadowed { .. } => Reason::PathInvalid,
             Self::Private { .. } => Reason::Private,
@@ -200,8 +200,8 @@ impl Error {
 
     fn code(&self) -> Code {
         match self {
-            Self::Store(_) | Self::Thread(_) | Self::SetAside { .. } => Code::Internal,
-            Self::ReadConf { .. } | Self::Conf { .. } | Self::ConfRefused(_) | Self::ConfNotRunnable(_) => {
+            Self::Store(_) | Self::Thread(_) | Self::Archive { .. } => Code::Internal,
+            Self::ReadConf { .. } | Self::Conf { .. } | Self::ConfRejected(_) | Self::ConfNotRunnable(_) => {
                 Code::FailedPrecondition
             }
             Self::Stopped | Self::Blank => Code::Unavailable,
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_transaction_has_the_reason_of_its_operation_and_says_which_one_it_was() {
+    fn a_rejected_transaction_reports_the_reason_and_index_of_the_failed_operation() {
         let path: config_store_core::ConfigPath = "a".parse().expect("a path");
         let source = Box::new(OperationError::Changed { path: path.clone(), version: 7 });
         let status = Status::from(Error::Entry(OperationError::InTransaction { index: 3, path, source }));
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_file_asks_the_caller_to_read_again() {
+    fn a_changed_file_maps_to_aborted_with_version_mismatch() {
         let path = "a".parse().expect("a path");
         let status = Status::from(Error::Entry(OperationError::Changed { path, version: 7 }));
         assert_eq!(status.code(), Code::Aborted);

@@ -57,11 +57,11 @@ impl GeneratedFile {
     }
 }
 
-/// Makes up generated files.
+/// Renders generated files.
 pub(crate) trait Generated: Send + Sync {
-    /// The content at this moment.
+    /// The file's current content.
     fn content(&self, file: GeneratedFile) -> Bytes;
 
-    /// Someone wrote to `.debug`.
+    /// Handles a write to `.debug`.
     fn set_debug(&self, on: bool);
 }

@@ -163,8 +163,8 @@ async fn deliver(
 
 fn in_requests(outgoing: Outgoing) -> Vec<group_request::Request> {
     match outgoing {
-        Outgoing::Confirm(question) => {
-            vec![group_request::Request::Confirm(group_request::Confirm { question })]
+        Outgoing::Confirm(request) => {
+            vec![group_request::Request::Confirm(group_request::Confirm { question: request })]
         }
         Outgoing::Hint(payload) => vec![group_request::Request::Hint(payload)],
         Outgoing::Multicast(messages) => {

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_without_content_means_nothing() {
+    fn an_empty_event_is_ignored() {
         assert!(decode(GroupEvent { event: None }).is_none());
     }
 }

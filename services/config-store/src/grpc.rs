@@ -100,12 +100,12 @@ impl Grpc {
                 result => return result,
             }
         }
-        self.make_directories(parent, context.deadline, context.caller).await?;
+        self.create_directories(parent, context.deadline, context.caller).await?;
         self.commit(operation, context).await
     }
 
     /// Creates `path` and its missing ancestors. Returns its entry if it is new.
-    async fn make_directories(
+    async fn create_directories(
         &self,
         path: &ConfigPath,
         deadline: Instant,
@@ -118,14 +118,14 @@ impl Grpc {
             let id = fresh_id();
             let make =
                 || self.commit(Operation::Mkdir { path: at.clone() }, WriteContext { id, deadline, caller });
-            let mut made = make().await;
+            let mut created = make().await;
             // If a node was lost meanwhile, an existing directory is reported as an unknown outcome.
-            if made.as_ref().is_err_and(Error::is_outcome_unknown)
+            if created.as_ref().is_err_and(Error::is_outcome_unknown)
                 && let known @ (Ok(_) | Err(Error::Entry(_))) = make().await
             {
-                made = known;
+                created = known;
             }
-            match made {
+            match created {
                 Ok((_, entry)) => last = entry,
                 Err(Error::Entry(OperationError::AlreadyExists { .. })) => last = None,
                 Err(error) => return Err(error),
@@ -255,7 +255,7 @@ impl ConfigService for Grpc {
         self.authorize(access, Operation::Mkdir { path: path.clone() })?;
         let is_precreated = PRECREATED.contains(&path.as_str()) && self.entry_of(&path).is_ok();
         let entry = if request.parents || is_precreated {
-            self.make_directories(&path, deadline, &caller).await?
+            self.create_directories(&path, deadline, &caller).await?
         } else {
             let context = WriteContext { id: request_id(&request.request_id)?, deadline, caller: &caller };
             self.commit(Operation::Mkdir { path: path.clone() }, context).await?.1
@@ -428,22 +428,22 @@ mod tests {
     }
 
     /// Creates one directory against a replica that returns these responses. All attempts must use the same request id.
-    async fn make_directory(responses: Vec<Result<(), Error>>) -> Result<(), Error> {
+    async fn create_directory(responses: Vec<Result<(), Error>>) -> Result<(), Error> {
         let (grpc, mut received) = service();
         let make = async move {
-            grpc.make_directories(&Access::Full.path("a")?, Instant::now(), "").await.map(drop)
+            grpc.create_directories(&Access::Full.path("a")?, Instant::now(), "").await.map(drop)
         };
         let replica = async move {
             let mut first = None;
             for response in responses {
                 let Some(Command::Write { write, responder }) = received.recv().await else {
-                    panic!("not asked")
+                    panic!("no write")
                 };
                 assert_eq!(*first.get_or_insert(write.id), write.id);
                 let applied = Applied { version: 1, epoch: Epoch::LOCAL, inode: 1 };
                 responder.send(response.map(|()| (applied, None))).expect("the caller waits");
             }
-            assert!(received.recv().await.is_none(), "asked once more");
+            assert!(received.recv().await.is_none(), "an extra write");
         };
         tokio::join!(make, replica).0
     }
@@ -455,13 +455,13 @@ mod tests {
         let unknown = || failed(RequestError::OutcomeUnknown);
         let exists = Error::Entry(OperationError::AlreadyExists { path: Access::Full.path("a").unwrap() });
 
-        make_directory(vec![unknown(), Ok(())]).await.unwrap();
-        make_directory(vec![unknown(), Err(exists)]).await.unwrap();
+        create_directory(vec![unknown(), Ok(())]).await.unwrap();
+        create_directory(vec![unknown(), Err(exists)]).await.unwrap();
         for second in [unknown(), failed(RequestError::DeadlineExceeded)] {
-            assert!(make_directory(vec![unknown(), second]).await.unwrap_err().is_outcome_unknown());
+            assert!(create_directory(vec![unknown(), second]).await.unwrap_err().is_outcome_unknown());
         }
         assert!(
-            !make_directory(vec![failed(RequestError::Overloaded)]).await.unwrap_err().is_outcome_unknown()
+            !create_directory(vec![failed(RequestError::Overloaded)]).await.unwrap_err().is_outcome_unknown()
         );
     }
 

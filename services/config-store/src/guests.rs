@@ -11,11 +11,15 @@ use crate::status::QueryError;
 /// Maximum number of properties in one query.
 const PROPERTIES_MAX: usize = 255;
 
-/// What was found of one guest: its number, and the properties that it has.
-pub(crate) type Found = (u32, BTreeMap<String, String>);
+/// A guest's VMID, and those of the requested properties that it has.
+pub(crate) type GuestProperties = (u32, BTreeMap<String, String>);
 
 /// The properties of one guest, or of all for 0. Guests that have none of them are left out.
-pub(crate) fn properties(tree: &Tree, vmid: u32, names: &[String]) -> Result<Vec<Found>, QueryError> {
+pub(crate) fn properties(
+    tree: &Tree,
+    vmid: u32,
+    names: &[String],
+) -> Result<Vec<GuestProperties>, QueryError> {
     if (1..Vmid::MIN).contains(&vmid) {
         return Err(QueryError::VmidInvalid { vmid });
     }
@@ -25,17 +29,17 @@ pub(crate) fn properties(tree: &Tree, vmid: u32, names: &[String]) -> Result<Vec
     }
     if vmid == 0 {
         let all = tree.guests().iter();
-        return Ok(all.filter_map(|(vmid, inode)| found(tree, *vmid, *inode, names)).collect());
+        return Ok(all.filter_map(|(vmid, inode)| guest_properties(tree, *vmid, *inode, names)).collect());
     }
     let inode = tree.guests().get(&vmid).ok_or(QueryError::GuestUnknown { vmid })?;
-    Ok(found(tree, vmid, *inode, names).into_iter().collect())
+    Ok(guest_properties(tree, vmid, *inode, names).into_iter().collect())
 }
 
 fn is_name(name: &str) -> bool {
     name.starts_with(|c: char| c.is_ascii_lowercase()) && !name.contains([':', '\n', '\0'])
 }
 
-fn found(tree: &Tree, vmid: u32, inode: u64, names: &[String]) -> Option<Found> {
+fn guest_properties(tree: &Tree, vmid: u32, inode: u64, names: &[String]) -> Option<GuestProperties> {
     let properties = read(tree.entry(inode)?.content(), names);
     (!properties.is_empty()).then_some((vmid, properties))
 }
@@ -61,7 +65,7 @@ mod tests {
         let mut tree = Tree::new();
         let path = |text: &str| text.parse::<ConfigPath>().expect("a path");
         for directory in ["nodes", "nodes/n1", "nodes/n1/qemu-server", "nodes/n1/lxc"] {
-            tree.apply(0, 1, &Operation::Mkdir { path: path(directory) }).expect("made");
+            tree.apply(0, 1, &Operation::Mkdir { path: path(directory) }).expect("created");
         }
         for (file, content) in guests {
             let path = path(&format!("nodes/n1/{file}"));
@@ -83,8 +87,8 @@ mod tests {
     fn the_last_line_of_the_current_section_counts() {
         let config = "#lock: comment\nlock: create\nname:  web \t\r\nlock: migrate\nlocks: no\n[snap]\nlock: snapshot\n";
         let tree = tree(&[("qemu-server/100.conf", config), ("lxc/101.conf", "memory: 1\n")]);
-        let found = properties(&tree, 0, &names(&["lock", "name"])).expect("allowed");
-        assert_eq!(found, [(100, expected(&[("lock", "migrate"), ("name", "web")]))]);
+        let guest_properties = properties(&tree, 0, &names(&["lock", "name"])).expect("allowed");
+        assert_eq!(guest_properties, [(100, expected(&[("lock", "migrate"), ("name", "web")]))]);
         assert_eq!(properties(&tree, 101, &names(&["lock"])).expect("allowed"), []);
     }
 
@@ -92,24 +96,24 @@ mod tests {
     fn raw_lxc_keys_empty_values_and_colons_in_values_are_returned() {
         let config = "lxc.apparmor.profile: unconfined\ntags:\nrootfs: local:101/vm-101-disk-0.raw\n";
         let tree = tree(&[("lxc/101.conf", config)]);
-        let found =
+        let guest_properties =
             properties(&tree, 101, &names(&["lxc.apparmor.profile", "tags", "rootfs"])).expect("allowed");
         let all =
             [("lxc.apparmor.profile", "unconfined"), ("tags", ""), ("rootfs", "local:101/vm-101-disk-0.raw")];
-        assert_eq!(found, [(101, expected(&all))]);
+        assert_eq!(guest_properties, [(101, expected(&all))]);
     }
 
     #[test]
-    fn what_cannot_be_asked_is_refused() {
+    fn invalid_queries_are_rejected() {
         let tree = tree(&[]);
-        let ask = |vmid, names_: &[&str]| properties(&tree, vmid, &names(names_)).expect_err("refused");
+        let query = |vmid, names_: &[&str]| properties(&tree, vmid, &names(names_)).expect_err("rejected");
         for vmid in [1, 99] {
-            assert!(matches!(ask(vmid, &["lock"]), QueryError::VmidInvalid { .. }));
+            assert!(matches!(query(vmid, &["lock"]), QueryError::VmidInvalid { .. }));
         }
-        assert!(matches!(ask(100, &["lock"]), QueryError::GuestUnknown { vmid: 100 }));
+        assert!(matches!(query(100, &["lock"]), QueryError::GuestUnknown { vmid: 100 }));
         for name in ["", "Lock", "1", "a:b", "a\nb"] {
-            assert!(matches!(ask(0, &[name]), QueryError::PropertyInvalid { .. }), "{name}");
+            assert!(matches!(query(0, &[name]), QueryError::PropertyInvalid { .. }), "{name}");
         }
-        assert!(matches!(ask(0, &[]), QueryError::PropertyInvalid { .. }));
+        assert!(matches!(query(0, &[]), QueryError::PropertyInvalid { .. }));
     }
 }

@@ -1,4 +1,4 @@
-//! `HistoryService`: what files were before, copies of the tree, and conflict copies.
+//! `HistoryService`: past versions of files, backups, and conflict copies.
 
 use bytes::Bytes;
 use config_store_core::{ConfigPath, ConflictItem, EMPTY_VERSION, Entry, OperationError, Tree};
@@ -24,8 +24,8 @@ use crate::{
 /// Default and maximum number of versions in a response.
 const VERSIONS: usize = 100;
 const VERSIONS_MAX: usize = 1000;
-/// Answers of a stream that wait in the connection: each has at most one file.
-const ANSWERS_MAX: usize = 4;
+/// Capacity of a stream's response queue. Each response has at most one file.
+const RESPONSES_MAX: usize = 4;
 
 /// The service. Cheap to clone.
 #[derive(Clone)]
@@ -92,7 +92,7 @@ impl HistoryService for HistoryGrpc {
         }
         // The file may have been private under an earlier name.
         let versions = versions.iter().filter(|version| access.sees(&version.path));
-        let versions = versions.map(|version| shown(version, access)).collect();
+        let versions = versions.map(|version| redacted(version, access)).collect();
         Ok(Response::new(ListVersionsResponse { versions }))
     }
 
@@ -110,14 +110,14 @@ impl HistoryService for HistoryGrpc {
         if found.kind.is_end() {
             return Err(Error::Entry(OperationError::NotFound { path }).into());
         }
-        // It may have come from elsewhere.
+        // The file may have been private under an earlier name.
         access.check(&found.path)?;
         let content = match &found.content {
             Some(content) => self.replica.kept_content(found.inode, *content).await?,
             None => None,
         };
         let content = content.ok_or(Error::VersionNotKept { path, version: found.version })?;
-        Ok(Response::new(GetVersionResponse { version: Some(shown(&found, access)), content }))
+        Ok(Response::new(GetVersionResponse { version: Some(redacted(&found, access)), content }))
     }
 
     async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
@@ -127,7 +127,7 @@ impl HistoryService for HistoryGrpc {
             return Err(Error::Blank.into());
         }
         let header = self.header(&tree);
-        let (sender, receiver) = mpsc::channel(ANSWERS_MAX);
+        let (sender, receiver) = mpsc::channel(RESPONSES_MAX);
         tokio::spawn(async move {
             let first = BackupResponse { part: Some(backup::Part::Header(header)) };
             if sender.send(Ok(first)).await.is_err() {
@@ -160,7 +160,7 @@ impl HistoryService for HistoryGrpc {
         if first.is_empty() {
             return Err(Error::NoConflict { number }.into());
         }
-        let (sender, receiver) = mpsc::channel(ANSWERS_MAX);
+        let (sender, receiver) = mpsc::channel(RESPONSES_MAX);
         tokio::spawn(send_conflict(self.replica.clone(), number, first, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
@@ -192,16 +192,19 @@ impl HistoryService for HistoryGrpc {
     }
 }
 
-/// A version without the private name that the file came from or went to.
-fn shown(version: &config_store_core::FileVersion, access: Access) -> quorate_proto::config::v1::FileVersion {
-    let mut shown = convert::version(version);
+/// Converts a version, and omits the other path of a rename if the caller may not see it.
+fn redacted(
+    version: &config_store_core::FileVersion,
+    access: Access,
+) -> quorate_proto::config::v1::FileVersion {
+    let mut redacted = convert::version(version);
     if version.other.as_ref().is_some_and(|other| !access.sees(other)) {
-        shown.other_path.clear();
+        redacted.other_path.clear();
     }
-    shown
+    redacted
 }
 
-/// Paths and inodes of a whole tree, each directory before what is in it.
+/// Paths and inodes of a whole tree, each directory before its entries.
 fn walk(tree: &Tree) -> Vec<(ConfigPath, u64)> {
     let mut found = Vec::with_capacity(tree.entry_count());
     let mut open = vec![(ConfigPath::root(), config_store_core::ROOT)];
@@ -222,7 +225,7 @@ fn item(path: &ConfigPath, entry: &Entry) -> backup::Item {
     backup::Item { entry: Some(convert::entry(path, entry)), content: entry.content().clone(), sha256 }
 }
 
-/// Sends one part of a copy after the other, as they are read.
+/// Streams the items of a conflict copy, page by page.
 async fn send_conflict(
     replica: ReplicaHandle,
     number: u64,
@@ -264,13 +267,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_directory_comes_before_what_is_in_it() {
+    fn every_directory_precedes_its_entries() {
         let mut tree = Tree::new();
         let path = |text: &str| text.parse::<ConfigPath>().expect("a path");
         for directory in ["b", "b/c", "a"] {
-            tree.apply(1, 1, &Operation::Mkdir { path: path(directory) }).expect("made");
+            tree.apply(1, 1, &Operation::Mkdir { path: path(directory) }).expect("created");
         }
-        // This one comes to a directory that is newer than itself.
+        // Move a file into a nested directory.
         let put = Operation::Put { path: path("f"), expect: Expect::Any, content: Bytes::new() };
         tree.apply(1, 1, &put).expect("written");
         let rename =

@@ -1,4 +1,4 @@
-//! Which node of which cluster this replica belongs to, by corosync.conf.
+//! The replica's node ID and cluster name, from corosync.conf.
 
 use std::io;
 
@@ -17,17 +17,17 @@ pub(crate) struct Identity {
     pub(crate) cluster: String,
 }
 
-/// Where the identity is read from.
+/// Reads the identity from the local corosync.conf.
 #[derive(Debug, Clone)]
 pub(crate) struct IdentitySource {
     root: Root,
     node: NodeConfig,
-    /// Whether corosync.conf is passed over.
+    /// Whether corosync.conf is ignored.
     local_mode: bool,
 }
 
 impl IdentitySource {
-    /// Of a daemon; in local mode it is in no cluster, whatever corosync.conf says.
+    /// In local mode the node is standalone, regardless of corosync.conf.
     pub(crate) fn new(daemon: &Daemon, local_mode: bool) -> Self {
         Self { root: daemon.root.clone(), node: daemon.node.clone(), local_mode }
     }

@@ -135,7 +135,7 @@ pub fn main() -> std::process::ExitCode {
 /// a task that failed.
 pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     if flags.local {
-        local_mode::take_name();
+        local_mode::set_process_name();
     }
     let _lock =
         Lock::take(&daemon.root, if flags.local { Program::Pmxcfs } else { Program::Configd }).await?;
@@ -212,7 +212,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         error if driver::would_fail_again(&error) => Failure::configuration(error),
         error => error.into(),
     })?;
-    let was_lost = lost_conf::take_local_mode_edit(&identities, &view.tree(), &status) || was_lost;
+    let was_lost = lost_conf::activate_local_mode_edit(&identities, &view.tree(), &status) || was_lost;
 
     let shutdown = || daemon.shutdown.clone();
     let mut tasks = Tasks::new(shutdown());
@@ -232,7 +232,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     tasks.spawn("status", in_group);
     if flags.local {
         let unused = (group_inputs, status_inputs, quorum_inputs, conf_inputs);
-        tasks.spawn("local-mode", local_mode::stay(unused, mounted.clone(), view.clone(), flushed.clone()));
+        tasks.spawn("local-mode", local_mode::run(unused, mounted.clone(), view.clone(), flushed.clone()));
     } else {
         let ring = group::Ring::new(&daemon.root);
         let join = |name, inputs, rejoin, is_wanted| {

@@ -444,7 +444,7 @@ mod tests {
         let take = |version, config_version, byte| {
             let key = RingKey { config_version, key: vec![byte; 256] };
             conf(version, "").store(&root, Some(&key.print().into())).expect("stored");
-            ConfFile::activate_staged(&root).expect("in force");
+            ConfFile::activate_staged(&root).expect("activated");
         };
         take(2, 3, 7);
         assert_eq!(in_use(), None, "its version has not come");
@@ -466,7 +466,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
         conf(2, "").store(&root, Some(&Bytes::from_static(b"key: none"))).expect("stored");
-        ConfFile::activate_staged(&root).expect("in force");
+        ConfFile::activate_staged(&root).expect("activated");
         assert!(!root.authkey().exists() && root.corosync_conf().exists());
     }
 

@@ -16,10 +16,10 @@ use tokio_util::sync::CancellationToken;
 use crate::{mount::Mounted, view::View};
 
 /// Timeout for the store to become writable. Only a failing disk exceeds it.
-const READY: Duration = Duration::from_secs(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The name of the process in local mode, by which `killall pmxcfs` finds it.
-pub(crate) fn take_name() {
+/// Renames the process, so that `killall pmxcfs` finds it.
+pub(crate) fn set_process_name() {
     if let Err(error) = prctl::set_name(c"pmxcfs") {
         tracing::warn!(%error, "cannot set the process name to pmxcfs");
     }
@@ -28,10 +28,10 @@ pub(crate) fn take_name() {
 /// Prints one line with the mount point to standard output once the store is ready, then waits for `shutdown`.
 ///
 /// `unused` holds the channel ends that only a ring would feed; their receivers treat a closed channel as shutdown.
-pub(crate) async fn stay<T>(unused: T, mounted: Mounted, view: View, shutdown: CancellationToken) {
-    let told = async {
+pub(crate) async fn run<T>(unused: T, mounted: Mounted, view: View, shutdown: CancellationToken) {
+    let report = async {
         let place = mounted.decided().await;
-        let line = match timeout(READY, writable(&view)).await {
+        let line = match timeout(READY_TIMEOUT, writable(&view)).await {
             Ok(()) => format!("local mode: writable without quorum; mount: {place}"),
             Err(_) => {
                 format!("local mode, but the config store is not writable, see the log; mount: {place}")
@@ -40,7 +40,7 @@ pub(crate) async fn stay<T>(unused: T, mounted: Mounted, view: View, shutdown: C
         // The parent process may have exited, and then needs no report.
         let _ = writeln!(io::stdout(), "{line}");
     };
-    let _ = shutdown.run_until_cancelled(told).await;
+    let _ = shutdown.run_until_cancelled(report).await;
     shutdown.cancelled().await;
     drop(unused);
 }

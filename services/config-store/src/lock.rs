@@ -19,9 +19,9 @@ use tokio::time::sleep;
 use crate::mount::stuck;
 
 /// Timeout for a pmxcfs to exit after a stop request. It exceeds the timeout of its calls.
-const ENDING: Duration = Duration::from_secs(15);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Polling interval: the release of a lock raises no event.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Mode of the sockets' directory, which also holds the lock.
 const DIR_MODE: u32 = 0o750;
 const FILE_MODE: u32 = 0o640;
@@ -83,7 +83,7 @@ impl Lock {
         DirBuilder::new().recursive(true).mode(DIR_MODE).create(root.run_dir()).map_err(failed)?;
         let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(FILE_MODE).open(&path);
         let mut file = opened.map_err(failed)?;
-        let end = Instant::now() + ENDING;
+        let end = Instant::now() + EXIT_TIMEOUT;
         let mut is_released = false;
         loop {
             file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
@@ -104,17 +104,17 @@ impl Lock {
                         Err(error) => tracing::warn!(pid, %error, "cannot abort an earlier configd's mount"),
                     }
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             }
             match holder.trim_end().split_once(' ') {
                 Some(("pmxcfs", _)) if program == Program::Configd && Instant::now() < end => {
-                    sleep(PAUSE).await
+                    sleep(POLL_INTERVAL).await
                 }
                 Some(("pmxcfs", process)) => return Err(LockError::Pmxcfs(process.to_owned())),
                 Some((_, process)) => return Err(LockError::Configd(process.to_owned())),
                 // The holder has not written its name yet.
-                None => sleep(PAUSE).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -137,23 +137,23 @@ mod tests {
     async fn the_lock_error_names_the_holder_and_how_to_stop_it() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
-        let configd = Lock::take(&root, Program::Configd).await.expect("nobody else");
+        let configd = Lock::take(&root, Program::Configd).await.expect("the lock is free");
         assert_eq!(last_holder(&root), Some(std::process::id()));
-        let refused = Lock::take(&root, Program::Pmxcfs).await.expect_err("configd has it").to_string();
+        let error = Lock::take(&root, Program::Pmxcfs).await.expect_err("configd has it").to_string();
         let process = format!("(process {})", std::process::id());
-        assert!(refused.contains(&process) && refused.contains("systemctl stop pve-cluster"), "{refused}");
+        assert!(error.contains(&process) && error.contains("systemctl stop pve-cluster"), "{error}");
 
         drop(configd);
         let _pmxcfs = Lock::take(&root, Program::Pmxcfs).await.expect("configd has ended");
-        let refused = Lock::take(&root, Program::Pmxcfs).await.expect_err("another has it").to_string();
-        assert!(refused.contains("killall pmxcfs"), "{refused}");
+        let error = Lock::take(&root, Program::Pmxcfs).await.expect_err("another has it").to_string();
+        assert!(error.contains("killall pmxcfs"), "{error}");
     }
 
     #[tokio::test]
     async fn configd_waits_for_a_stopping_pmxcfs() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
-        let pmxcfs = Lock::take(&root, Program::Pmxcfs).await.expect("nobody else");
+        let pmxcfs = Lock::take(&root, Program::Pmxcfs).await.expect("the lock is free");
         let waiting = tokio::spawn({
             let root = root.clone();
             async move { Lock::take(&root, Program::Configd).await.map(drop).map_err(|error| error.to_string()) }

@@ -1,6 +1,6 @@
 //! Replaces the local corosync.conf at startup, where the config store's copy wins and cannot wait for a ring.
 //!
-//! A member that has lost the file is a member still: without it, it would take itself for a standalone node, write to its
+//! A member that has lost the file is still a member. Without the file it would act as a standalone node, write to its
 //! store without quorum, and start guests that run elsewhere. A damaged file would keep the daemons from starting. An edit made
 //! in local mode would become a conflict copy at the first synchronization.
 
@@ -25,16 +25,16 @@ pub(crate) fn restore(identities: &IdentitySource, store: &Path, status: &Status
     if identities.is_local_mode() || local.valid().is_some() {
         return false;
     }
-    let alone = Identity { node: None, cluster: String::new() };
-    // No store, or one that cannot be read: whoever opens it in earnest says so.
-    let Ok(opened) = opening::read(store, &alone) else { return false };
+    let standalone = Identity { node: None, cluster: String::new() };
+    // A missing or unreadable store is handled when the driver opens it.
+    let Ok(opened) = opening::read(store, &standalone) else { return false };
     let why = if local.text().is_none() { "was missing" } else { "was damaged" };
     StoredConf::read(opened.replica.tree())
         .is_some_and(|stored| replace(identities, &local, &stored, why, status))
 }
 
 /// Activates a newer file that was written in local mode, before the replica synchronizes. True if it did.
-pub(crate) fn take_local_mode_edit(identities: &IdentitySource, tree: &Tree, status: &Status) -> bool {
+pub(crate) fn activate_local_mode_edit(identities: &IdentitySource, tree: &Tree, status: &Status) -> bool {
     let local = LocalFile::read(identities.root());
     if identities.is_local_mode() || local.valid().is_none() {
         return false;

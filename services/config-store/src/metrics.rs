@@ -1,4 +1,4 @@
-//! The replica's numbers for Prometheus.
+//! The replica's Prometheus metrics.
 
 use std::{
     sync::{Arc, atomic::AtomicU64},
@@ -24,7 +24,7 @@ struct OperationLabels {
     applied: &'static str,
 }
 
-/// What configd measures.
+/// The metrics of the replica and its store.
 #[derive(Debug, Clone)]
 pub(crate) struct StoreMetrics {
     writable: Gauge,

@@ -36,7 +36,7 @@ pub(crate) struct Opened {
 
 /// The location of a store, and its recovery policy.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Place<'a> {
+pub(crate) struct StoreLocation<'a> {
     pub(crate) path: &'a Path,
     /// Whether other nodes have replicas. If so, a damaged store is archived and a new one is synchronised from them.
     pub(crate) repair: bool,
@@ -46,21 +46,21 @@ pub(crate) struct Place<'a> {
 ///
 /// # Errors
 /// If the store cannot be opened or read, or is damaged while no other node has a replica.
-pub(crate) fn open(place: Place<'_>, identity: &Identity) -> Result<Opened, Error> {
-    match open_as_it_is(place.path, identity) {
-        Err(Error::Store(error)) if place.repair && error.is_damage() => {
+pub(crate) fn open(location: StoreLocation<'_>, identity: &Identity) -> Result<Opened, Error> {
+    match open_without_repair(location.path, identity) {
+        Err(Error::Store(error)) if location.repair && error.is_damage() => {
             let reason = quorate_daemon::telemetry::chain(&error);
-            archive::mark_lost(place.path)?;
-            let damaged = archive::archive_store(place.path, ArchiveReason::Damaged)?;
+            archive::mark_lost(location.path)?;
+            let damaged = archive::archive_store(location.path, ArchiveReason::Damaged)?;
             tracing::error!(reason, kept = %damaged.display(), "the store is corrupt: resynchronizing from the other nodes");
-            Ok(Opened { damaged: Some(damaged), ..open_as_it_is(place.path, identity)? })
+            Ok(Opened { damaged: Some(damaged), ..open_without_repair(location.path, identity)? })
         }
         opened => opened,
     }
 }
 
-fn open_as_it_is(path: &Path, identity: &Identity) -> Result<Opened, Error> {
-    std::fs::create_dir_all(path).map_err(|source| Error::SetAside { path: path.to_owned(), source })?;
+fn open_without_repair(path: &Path, identity: &Identity) -> Result<Opened, Error> {
+    std::fs::create_dir_all(path).map_err(|source| Error::Archive { path: path.to_owned(), source })?;
     let store = Store::open(path)?;
     let (replica, conflict_entries) = load(&store, path, identity)?;
     let (completions, written) = mpsc::unbounded_channel();
@@ -73,10 +73,13 @@ fn open_as_it_is(path: &Path, identity: &Identity) -> Result<Opened, Error> {
 ///
 /// # Errors
 /// As [`open`], when the store cannot be read either.
-pub(crate) fn open_or_read(place: Place<'_>, identity: &Identity) -> Result<(Opened, Option<Error>), Error> {
-    match open(place, identity) {
+pub(crate) fn open_or_read(
+    location: StoreLocation<'_>,
+    identity: &Identity,
+) -> Result<(Opened, Option<Error>), Error> {
+    match open(location, identity) {
         Ok(opened) => Ok((opened, None)),
-        Err(error @ Error::Store(StoreError::Open { .. })) => match read(place.path, identity) {
+        Err(error @ Error::Store(StoreError::Open { .. })) => match read(location.path, identity) {
             Ok(opened) => Ok((opened, Some(error))),
             Err(_) => Err(error),
         },
@@ -110,28 +113,28 @@ mod tests {
     #[tokio::test]
     async fn an_unwritable_store_opens_read_only_and_reports_the_error() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let alone = Identity { node: None, cluster: String::new() };
+        let standalone = Identity { node: None, cluster: String::new() };
         let path = dir.path().join("tree");
-        let place = Place { path: &path, repair: false };
-        open(place, &alone).expect("a new store").store.close().await;
+        let location = StoreLocation { path: &path, repair: false };
+        open(location, &standalone).expect("a new store").store.close().await;
         // The lock's holder blocks other writers, as a full disk does.
         let holder = Store::open(&path).expect("the store is closed");
 
-        let (_, failure) = open_or_read(place, &alone).expect("it can be read");
+        let (_, failure) = open_or_read(location, &standalone).expect("it can be read");
         assert!(matches!(failure, Some(Error::Store(StoreError::Open { .. }))), "{failure:?}");
 
         drop(holder);
-        let (_, failure) = open_or_read(place, &alone).expect("it can be written again");
+        let (_, failure) = open_or_read(location, &standalone).expect("it can be written again");
         assert!(failure.is_none(), "{failure:?}");
     }
 
     #[test]
     fn a_missing_store_that_cannot_be_created_is_an_error() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let alone = Identity { node: None, cluster: String::new() };
-        std::fs::write(dir.path().join("tree"), "a file in the way").expect("writable");
+        let standalone = Identity { node: None, cluster: String::new() };
+        std::fs::write(dir.path().join("tree"), "not a directory").expect("writable");
         let path = dir.path().join("tree");
-        assert!(open_or_read(Place { path: &path, repair: true }, &alone).is_err());
+        assert!(open_or_read(StoreLocation { path: &path, repair: true }, &standalone).is_err());
     }
 
     #[tokio::test]
@@ -139,13 +142,15 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let member = Identity { node: NodeId::new(1).ok(), cluster: "lab".to_owned() };
         let path = dir.path().join("tree");
-        open(Place { path: &path, repair: true }, &member).expect("a new store").store.close().await;
+        open(StoreLocation { path: &path, repair: true }, &member).expect("a new store").store.close().await;
         std::fs::write(path.join("CURRENT"), "no manifest at all").expect("writable");
 
-        let refused = open(Place { path: &path, repair: false }, &member).map(|_| ()).expect_err("damaged");
-        assert!(matches!(&refused, Error::Store(error) if error.is_damage()), "{refused:?}");
+        let rejected =
+            open(StoreLocation { path: &path, repair: false }, &member).map(|_| ()).expect_err("damaged");
+        assert!(matches!(&rejected, Error::Store(error) if error.is_damage()), "{rejected:?}");
 
-        let opened = open(Place { path: &path, repair: true }, &member).expect("a store in its place");
+        let opened =
+            open(StoreLocation { path: &path, repair: true }, &member).expect("a store in its place");
         let kept = opened.damaged.as_deref().expect("the damaged one is kept");
         assert!(kept.join("CURRENT").exists() && archive::is_marked_lost(&path), "{kept:?}");
     }
@@ -155,12 +160,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let member = Identity { node: NodeId::new(1).ok(), cluster: "lab".to_owned() };
         let path = dir.path().join("tree");
-        let place = Place { path: &path, repair: true };
-        open(place, &member).expect("a new store").store.close().await;
+        let location = StoreLocation { path: &path, repair: true };
+        open(location, &member).expect("a new store").store.close().await;
         let manifest = std::fs::read_to_string(path.join("CURRENT")).expect("readable");
         std::fs::remove_file(path.join(manifest.trim_end())).expect("it is there");
 
-        let opened = open(place, &member).expect("a store in its place");
+        let opened = open(location, &member).expect("a store in its place");
 
         assert!(opened.damaged.is_some() && archive::is_marked_lost(&path));
     }
@@ -177,10 +182,10 @@ mod tests {
             .write(&Batch { id: 1, writes: vec![meta] })
             .expect("written");
 
-        let refused =
-            open_or_read(Place { path: &path, repair: true }, &member).map(drop).expect_err("newer");
+        let rejected =
+            open_or_read(StoreLocation { path: &path, repair: true }, &member).map(drop).expect_err("newer");
 
-        assert!(matches!(refused, Error::Store(StoreError::Newer { .. })), "{refused:?}");
+        assert!(matches!(rejected, Error::Store(StoreError::Newer { .. })), "{rejected:?}");
         assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 1, "nothing is archived");
     }
 
@@ -196,7 +201,7 @@ mod tests {
             .expect("written");
 
         let rejected =
-            open_or_read(Place { path: &path, repair: true }, &member).map(drop).expect_err("newer");
+            open_or_read(StoreLocation { path: &path, repair: true }, &member).map(drop).expect_err("newer");
 
         let message = quorate_daemon::telemetry::chain(&rejected);
         assert!(message.contains("its history has format 2, this release supports up to 1"), "{message}");

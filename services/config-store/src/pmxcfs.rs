@@ -16,7 +16,7 @@ use quorate_daemon::{EXIT_CONFIGURATION, EXIT_FAILED_START, Root, shutdown::SUPE
 
 const NAME: &str = "pmxcfs";
 /// Environment variables that the service manager sets for its services; the child must not inherit them.
-const MANAGERS: [&str; 4] = [SUPERVISED, "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
+const SERVICE_MANAGER_VARIABLES: [&str; 4] = [SUPERVISED, "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 
 /// Mounts this node's config store at /etc/pve in local mode.
 ///
@@ -66,8 +66,8 @@ pub fn main() -> ExitCode {
         }
     };
     match start(&args) {
-        Ok(said) => {
-            println!("{NAME}: {said}");
+        Ok(message) => {
+            println!("{NAME}: {message}");
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -93,7 +93,7 @@ fn start(args: &Args) -> Result<String, Error> {
     let program = own.with_file_name("configd");
     let mut command = Command::new(&program);
     command.arg0(NAME).arg("--local").arg("--root").arg(&root);
-    for name in MANAGERS {
+    for name in SERVICE_MANAGER_VARIABLES {
         command.env_remove(name);
     }
     if args.debug {
@@ -110,16 +110,16 @@ fn start(args: &Args) -> Result<String, Error> {
     // A separate process group shields it from terminal signals. With `/` as working directory, it keeps no mount busy.
     command.process_group(0).current_dir("/").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(output);
     let mut child = command.spawn().map_err(not_run)?;
-    let mut said = String::new();
+    let mut message = String::new();
     let output = child.stdout.take().expect("it is a pipe");
-    BufReader::new(output).read_line(&mut said).map_err(file(&path))?;
-    if said.is_empty() {
+    BufReader::new(output).read_line(&mut message).map_err(file(&path))?;
+    if message.is_empty() {
         let _ = child.wait();
         return Err(Error::Ended(
             last_line(log, before).unwrap_or_else(|| format!("see {}", path.display())),
         ));
     }
-    Ok(said.trim_end().to_owned())
+    Ok(message.trim_end().to_owned())
 }
 
 fn open_log(path: &Path) -> io::Result<File> {

@@ -47,8 +47,8 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
-    /// Children by name, each directory before what is in it: the order that page tokens refer to.
-    /// `after` is the way from this directory to the last entry that is not wanted.
+    /// Children by name, each directory before its entries: the order that page tokens refer to.
+    /// `after` is the relative path of the last entry to skip.
     fn collect(&mut self, directory: u64, path: &ConfigPath, after: &[&str]) {
         let tree = self.tree;
         let first = after.first().copied().unwrap_or_default();
@@ -60,12 +60,12 @@ impl Page<'_> {
             if !self.access.sees(&child_path) {
                 continue;
             }
-            let is_on_the_way = *child.head().name == *first;
-            if !is_on_the_way {
+            let is_on_token_path = *child.head().name == *first;
+            if !is_on_token_path {
                 self.entries.push(convert::entry(&child_path, child));
             }
             if self.recursive && child.is_directory() {
-                self.collect(child.inode(), &child_path, if is_on_the_way { &after[1..] } else { &[] });
+                self.collect(child.inode(), &child_path, if is_on_token_path { &after[1..] } else { &[] });
             }
         }
     }
@@ -89,7 +89,7 @@ mod tests {
     fn tree() -> Tree {
         let mut tree = Tree::new();
         for directory in ["a", "a-b", "a/sub"] {
-            tree.apply(0, 1, &Operation::Mkdir { path: path(directory) }).expect("made");
+            tree.apply(0, 1, &Operation::Mkdir { path: path(directory) }).expect("created");
         }
         for file in ["a/x", "a/sub/y", "z"] {
             let put =
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_a_directory_and_listing_a_file_say_so() {
+    fn reading_a_directory_and_listing_a_file_are_errors() {
         assert!(matches!(get(&tree(), &path("a")), Err(Error::Entry(OperationError::IsADirectory { .. }))));
         assert!(matches!(get(&tree(), &path("no")), Err(Error::Entry(OperationError::NotFound { .. }))));
         let listed = list(&tree(), Access::Full, &path("z"), false, "", 9);
@@ -150,10 +150,10 @@ mod tests {
     }
 
     #[test]
-    fn the_deepest_tree_is_made_and_listed() {
+    fn the_deepest_tree_is_created_and_listed() {
         let (mut tree, mut deepest) = (Tree::new(), ConfigPath::root());
         while let Ok(below) = deepest.join("d") {
-            tree.apply(0, 1, &Operation::Mkdir { path: below.clone() }).expect("made");
+            tree.apply(0, 1, &Operation::Mkdir { path: below.clone() }).expect("created");
             deepest = below;
         }
         let entries = list(&tree, Access::Full, &ConfigPath::root(), true, "", 10_000).expect("the root");
@@ -164,12 +164,12 @@ mod tests {
     #[test]
     fn a_hundred_thousand_entries_of_one_directory_come_in_pages() {
         let mut tree = Tree::new();
-        let made: Vec<String> = (0..100_000).map(|number| format!("{number:06}")).collect();
-        for name in &made {
-            tree.apply(0, 1, &Operation::Create { path: path(name) }).expect("made");
+        let created: Vec<String> = (0..100_000).map(|number| format!("{number:06}")).collect();
+        for name in &created {
+            tree.apply(0, 1, &Operation::Create { path: path(name) }).expect("created");
         }
         let mut after = "";
-        for wanted in made.chunks(1000) {
+        for wanted in created.chunks(1000) {
             let page = list(&tree, Access::Full, &ConfigPath::root(), false, after, 1000).expect("the root");
             assert!(page.iter().map(|entry| &entry.path).eq(wanted), "after '{after}'");
             after = wanted[999].as_str();

@@ -249,7 +249,7 @@ impl Store {
     /// Validates that the format is known and no synced write is missing.
     fn checked(self, synced: Option<u64>) -> Result<Self, StoreError> {
         let meta =
-            self.db.get_cf(self.family(Space::Meta), META_KEY).map_err(|source| self.unread(source))?;
+            self.db.get_cf(self.family(Space::Meta), META_KEY).map_err(|source| self.read_error(source))?;
         let format = meta.and_then(|meta| meta.first().copied()).unwrap_or(META_FORMAT);
         if format > META_FORMAT {
             let what = format!("it has format {format}, this release supports up to {META_FORMAT}");
@@ -266,9 +266,9 @@ impl Store {
     fn check_readable(&self) -> Result<(), StoreError> {
         for space in Space::ALL {
             for item in self.db.iterator_cf_opt(self.family(space), uncached(), IteratorMode::Start) {
-                let (_, value) = item.map_err(|source| self.unread(source))?;
+                let (_, value) = item.map_err(|source| self.read_error(source))?;
                 if space == Space::History {
-                    Loader::check_format(space, &value).map_err(|source| self.unloadable(source))?;
+                    Loader::check_format(space, &value).map_err(|source| self.load_error(source))?;
                 }
             }
         }
@@ -283,11 +283,11 @@ impl Store {
         let mut loader = Loader::new();
         for space in Space::ALL.into_iter().filter(|space| *space != Space::Conflict) {
             for item in self.db.iterator_cf(self.family(space), IteratorMode::Start) {
-                let (key, value) = item.map_err(|source| self.unread(source))?;
-                loader.add(space, &key, Bytes::from(value)).map_err(|source| self.unloadable(source))?;
+                let (key, value) = item.map_err(|source| self.read_error(source))?;
+                loader.add(space, &key, Bytes::from(value)).map_err(|source| self.load_error(source))?;
             }
         }
-        loader.finish().map_err(|source| self.unloadable(source))
+        loader.finish().map_err(|source| self.load_error(source))
     }
 
     /// The store's directory.
@@ -299,9 +299,9 @@ impl Store {
     /// `should_continue` is called periodically and may block.
     pub(crate) fn scrub(&self, mut should_continue: impl FnMut() -> bool) -> Result<(), StoreError> {
         // An open instance holds descriptors of all its files.
-        self.db.disable_file_deletions().map_err(|source| self.unread(source))?;
+        self.db.disable_file_deletions().map_err(|source| self.read_error(source))?;
         let second = Self::open_read_only(&self.path);
-        self.db.enable_file_deletions().map_err(|source| self.unread(source))?;
+        self.db.enable_file_deletions().map_err(|source| self.read_error(source))?;
         let second = second.map_err(|error| match error {
             // This build has read or written every file, so none is from another version.
             StoreError::Unsupported { path, source } => StoreError::Read { path, source },
@@ -310,7 +310,7 @@ impl Store {
         let mut bytes = 0;
         for space in Space::ALL {
             for item in second.db.iterator_cf_opt(second.family(space), uncached(), IteratorMode::Start) {
-                let (key, value) = item.map_err(|source| self.unread(source))?;
+                let (key, value) = item.map_err(|source| self.read_error(source))?;
                 bytes += key.len() + value.len();
                 if bytes >= SCRUB_BYTES {
                     bytes = 0;
@@ -348,7 +348,7 @@ impl Store {
         new.write(&part)
     }
 
-    fn unloadable(&self, source: LoadError) -> StoreError {
+    fn load_error(&self, source: LoadError) -> StoreError {
         let path = self.path.clone();
         match source {
             LoadError::NewerHistory { .. } => StoreError::Newer { path, what: source.to_string() },
@@ -391,7 +391,7 @@ impl Store {
         }
         let key = content_key(inode, kept.stored);
         let content =
-            self.db.get_cf(self.family(Space::Content), key).map_err(|source| self.unread(source))?;
+            self.db.get_cf(self.family(Space::Content), key).map_err(|source| self.read_error(source))?;
         let intact = |content: &Vec<u8>| sha256(content) == kept.digest;
         Ok(content.filter(intact).map(Bytes::from))
     }
@@ -404,7 +404,7 @@ impl Store {
     pub fn conflicts(&self) -> Result<Vec<(ConflictHeader, u64, u64)>, StoreError> {
         let mut conflicts: Vec<(ConflictHeader, u64, u64)> = Vec::new();
         for item in self.db.iterator_cf(self.family(Space::Conflict), IteratorMode::Start) {
-            let (_, value) = item.map_err(|source| self.unread(source))?;
+            let (_, value) = item.map_err(|source| self.read_error(source))?;
             match (ConflictItem::decode(Bytes::from(value)), conflicts.last_mut()) {
                 (Ok(ConflictItem::Header(header)), _) => conflicts.push((header, 0, 0)),
                 (Ok(ConflictItem::Record(_)), Some((_, _, records))) => *records += 1,
@@ -465,14 +465,14 @@ impl Store {
         let start = conflict_key(number, from);
         let mode = IteratorMode::From(&start, Direction::Forward);
         let items = self.db.iterator_cf(self.family(Space::Conflict), mode);
-        let items = items.map(|item| item.map_err(|source| self.unread(source)));
+        let items = items.map(|item| item.map_err(|source| self.read_error(source)));
         let items = items.map(|item| item.map(|(key, value)| (Bytes::from(key), Bytes::from(value))));
         items.take_while(move |item| {
             item.as_ref().map_or(true, |(key, _)| key.starts_with(&number.to_be_bytes()))
         })
     }
 
-    fn unread(&self, source: rocksdb::Error) -> StoreError {
+    fn read_error(&self, source: rocksdb::Error) -> StoreError {
         let path = self.path.clone();
         match format::is_unsupported(&source) {
             true => StoreError::Unsupported { path, source },
@@ -487,7 +487,7 @@ impl Store {
     pub fn conflict_entries(&self) -> Result<u64, StoreError> {
         let mut count = 0;
         for item in self.db.iterator_cf(self.family(Space::Conflict), IteratorMode::Start) {
-            let (_, value) = item.map_err(|source| self.unread(source))?;
+            let (_, value) = item.map_err(|source| self.read_error(source))?;
             let item = ConflictItem::decode(Bytes::from(value));
             if !matches!(item, Ok(ConflictItem::Header(_) | ConflictItem::Record(_) | ConflictItem::Harmless))
             {
@@ -498,7 +498,7 @@ impl Store {
     }
 
     fn family(&self, space: Space) -> &ColumnFamily {
-        self.db.cf_handle(space.name()).expect("all column families are made when the store is opened")
+        self.db.cf_handle(space.name()).expect("all column families are created when the store is opened")
     }
 }
 
@@ -651,7 +651,7 @@ mod tests {
             listed.iter().map(|(header, entries, _)| (header.number, *entries)).collect::<Vec<_>>(),
             [(0, 0), (1, 2)]
         );
-        assert_eq!(store.conflict_items(1, 0).expect("readable").len(), 1, "what cannot be read is left out");
+        assert_eq!(store.conflict_items(1, 0).expect("readable").len(), 1, "unreadable items are skipped");
 
         assert_eq!(store.drop_conflict(1).expect("there"), Some(2));
 
@@ -712,7 +712,7 @@ mod tests {
             assert!(matches!(error, StoreError::Lost { .. }) && error.is_damage(), "{error}");
         }
         fs::remove_file(dir.path().join(SYNCED)).expect("it is there");
-        Store::open(dir.path()).expect("the way out");
+        Store::open(dir.path()).expect("it opens without the marker");
     }
 
     #[test]
@@ -751,7 +751,7 @@ mod tests {
     fn an_unknown_key_space_indicates_a_newer_version() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut store = Store::open(dir.path()).expect("a new store");
-        store.db.create_cf("later", &Options::default()).expect("made");
+        store.db.create_cf("later", &Options::default()).expect("created");
         drop(store);
         assert!(matches!(Store::open(dir.path()), Err(StoreError::Newer { .. })));
     }
@@ -766,7 +766,7 @@ mod tests {
             let writes = vec![content(id, Some(noise.clone())), content(id - 8, None)];
             store.write(&Batch { id, writes }).expect("written");
         }
-        store.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).expect("it comes to rest");
+        store.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).expect("compaction finishes");
         drop(store);
         let bytes: u64 = files(dir.path()).iter().map(|path| path.metadata().expect("there").len()).sum();
         assert!(bytes < 40 << 20, "{bytes}");

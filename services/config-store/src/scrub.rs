@@ -1,7 +1,7 @@
-//! Damage of a store that is in use: the thread that looks for it, and the store that takes the damaged one's place.
+//! Detects corruption of an open store on a background thread, and replaces a corrupt store.
 //!
-//! The new store is written from memory, not filled by the peers as at a start: that needs neither peers nor quorum, the
-//! replica forgets nothing that it vouched for, and its readers never see an empty tree.
+//! The new store is written from memory, not synchronized from the peers as at startup: that needs neither peers nor quorum, the
+//! replica loses no write that it acknowledged, and its readers never see an empty tree.
 
 use std::{
     fs::{self, File},
@@ -24,58 +24,58 @@ use crate::{
     rocks::{Store, StoreError},
 };
 
-/// Between two scrubs.
+/// Interval between two scrubs.
 const PERIOD: Duration = Duration::from_secs(3600);
-/// The same while the store is known to be damaged: each finding is another attempt to repair it.
+/// The interval while the store is known to be damaged: each finding is another attempt to repair it.
 const PERIOD_DAMAGED: Duration = Duration::from_secs(300);
-/// After each part that was read.
+/// Pause after each chunk that a scrub has read.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The way to the thread. Dropping it waits until the thread has let go of the store.
+/// The scrub thread's handle. Dropping it waits until the thread has released the store.
 pub(crate) struct Scrubber {
-    wishes: mpsc::Sender<()>,
+    trigger: mpsc::Sender<()>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Scrubber {
     /// Starts the thread, which reports corruption to `found`.
     pub(crate) fn start(store: Arc<Store>, found: impl Fn(String) + Send + 'static) -> Result<Self, Error> {
-        let (wishes, wished) = mpsc::channel();
+        let (trigger, requests) = mpsc::channel();
         let thread = std::thread::Builder::new().name("scrub".to_owned());
-        let thread = thread.spawn(move || keep_scrubbing(&store, &wished, found)).map_err(Error::Thread)?;
-        Ok(Self { wishes, thread: Some(thread) })
+        let thread = thread.spawn(move || keep_scrubbing(&store, &requests, found)).map_err(Error::Thread)?;
+        Ok(Self { trigger, thread: Some(thread) })
     }
 
     /// Starts a scrub now, or after the one in progress.
     pub(crate) fn wake(&self) {
-        let _ = self.wishes.send(());
+        let _ = self.trigger.send(());
     }
 }
 
 impl Drop for Scrubber {
     fn drop(&mut self) {
-        self.wishes = mpsc::channel().0;
+        self.trigger = mpsc::channel().0;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-fn keep_scrubbing(store: &Store, wished: &mpsc::Receiver<()>, found: impl Fn(String)) {
-    let mut rest = PERIOD;
-    while wished.recv_timeout(rest) != Err(RecvTimeoutError::Disconnected) {
-        wished.try_iter().for_each(drop);
-        rest = PERIOD;
+fn keep_scrubbing(store: &Store, requests: &mpsc::Receiver<()>, found: impl Fn(String)) {
+    let mut delay = PERIOD;
+    while requests.recv_timeout(delay) != Err(RecvTimeoutError::Disconnected) {
+        requests.try_iter().for_each(drop);
+        delay = PERIOD;
         let scrubbed = store.scrub(|| {
-            let wish = wished.recv_timeout(PAUSE);
-            if wish.is_ok() {
-                rest = Duration::ZERO;
+            let request = requests.recv_timeout(PAUSE);
+            if request.is_ok() {
+                delay = Duration::ZERO;
             }
-            wish != Err(RecvTimeoutError::Disconnected)
+            request != Err(RecvTimeoutError::Disconnected)
         });
         if let Some(damage) = scrubbed.err().as_ref().and_then(damage) {
             found(damage);
-            rest = PERIOD_DAMAGED;
+            delay = PERIOD_DAMAGED;
         }
     }
 }
@@ -83,7 +83,7 @@ fn keep_scrubbing(store: &Store, wished: &mpsc::Receiver<()>, found: impl Fn(Str
 /// The corruption that a failed scrub found, if any.
 fn damage(error: &StoreError) -> Option<String> {
     if let StoreError::Lost { path, found, synced } = error {
-        // Without the advice, which is for a start.
+        // Omit the remedy, which applies only at startup.
         return Some(format!("{}/*.log ends at write {found} of {synced}", path.display()));
     }
     let text = quorate_daemon::telemetry::chain(error);
@@ -97,9 +97,9 @@ fn damage(error: &StoreError) -> Option<String> {
 /// Writes a new store beside a corrupt one, verifies that it loads, and returns its path.
 pub(crate) fn write_beside(old: &Store, whole: Batch, contents: Vec<Bytes>) -> Result<PathBuf, Error> {
     let path = old.path().with_file_name("tree.new");
-    // What a crash has left.
+    // Left over from a crash.
     if path.exists() {
-        fs::remove_dir_all(&path).map_err(not_aside(&path))?;
+        fs::remove_dir_all(&path).map_err(archive_error(&path))?;
     }
     let written = Store::open(&path).and_then(|new| {
         old.rewrite(&new, whole, contents)?;
@@ -113,15 +113,15 @@ pub(crate) fn write_beside(old: &Store, whole: Batch, contents: Vec<Bytes>) -> R
     Ok(path)
 }
 
-/// Lets two closed stores change places in one step: a start that found none would make an empty one.
+/// Swaps two closed stores atomically: if a startup found no store, it would create an empty one.
 pub(crate) fn exchange(old: &Path, new: &Path) -> Result<(), Error> {
     let exchanged = renameat2(AT_FDCWD, old, AT_FDCWD, new, RenameFlags::RENAME_EXCHANGE);
     exchanged
         .map_err(io::Error::from)
         .and_then(|()| File::open(old.join(".."))?.sync_all())
-        .map_err(not_aside(new))
+        .map_err(archive_error(new))
 }
 
-fn not_aside(path: &Path) -> impl FnOnce(io::Error) -> Error {
-    move |source| Error::SetAside { path: path.to_owned(), source }
+fn archive_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
+    move |source| Error::Archive { path: path.to_owned(), source }
 }

@@ -1,17 +1,17 @@
-//! API tokens, which stand in priv/token.cfg as `user secret`, one a line, as in Proxmox VE.
+//! API tokens, which are stored in priv/token.cfg as `user secret`, one per line, as in Proxmox VE.
 
 use config_store_core::{ConfigPath, Tree};
 use quorate_formats::{credentials::tokens, paths::TOKEN_CFG};
 
 use crate::status::QueryError;
 
-/// Whether the token stands in the file.
+/// Checks that the token is listed in the file.
 pub(crate) fn verify(tree: &Tree, user: &str, secret: &str) -> Result<(), QueryError> {
     let is_word = |text: &str| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c == '\0');
     if !is_word(user) || !is_word(secret) {
         return Err(QueryError::TokenInvalid);
     }
-    let path: ConfigPath = TOKEN_CFG.parse().expect("a plain path is one");
+    let path: ConfigPath = TOKEN_CFG.parse().expect("a constant path is valid");
     let content = tree.get(&path).map(|entry| entry.content().clone()).unwrap_or_default();
     if tokens::contains(&content, user, secret) { Ok(()) } else { Err(QueryError::TokenUnknown) }
 }
@@ -28,7 +28,7 @@ mod tests {
         let mut tree = Tree::new();
         assert!(matches!(verify(&tree, "root@pam!a", "s1"), Err(QueryError::TokenUnknown)), "no file");
         let path = |text: &str| text.parse::<ConfigPath>().expect("a path");
-        tree.apply(0, 1, &Operation::Mkdir { path: path("priv") }).expect("made");
+        tree.apply(0, 1, &Operation::Mkdir { path: path("priv") }).expect("created");
         let content = Bytes::from_static(b"root@pam!a s1\nroot@pam!b s2");
         let put = Operation::Put { path: path(TOKEN_CFG), expect: Expect::Any, content };
         tree.apply(0, 1, &put).expect("written");

@@ -1,4 +1,4 @@
-//! `Transact`: from a message to operations that happen together.
+//! `Transact`: converts a request to operations that are applied atomically.
 
 use bytes::Bytes;
 use config_store_core::{ConfigPath, Expect, Operation, Transaction};
@@ -9,7 +9,7 @@ use crate::{error::Error, mount::Links};
 /// Converts a request to a transaction.
 ///
 /// # Errors
-/// An operation that is none, or bounds that are not kept.
+/// If an operation is empty or invalid, or the transaction violates its limits.
 pub(crate) fn operation(operations: Vec<TransactOperation>, links: &Links) -> Result<Operation, Error> {
     let operations = operations.into_iter().enumerate().map(|(index, one)| {
         let problem = |problem: String| Error::TransactionOperation { index, problem };
@@ -107,12 +107,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_place() {
-        let told = |operations| operation(operations, &links()).unwrap_err().to_string();
-        assert!(told(vec![]).contains("invalid transaction"));
+    fn errors_name_the_invalid_operation() {
+        let message = |operations| operation(operations, &links()).unwrap_err().to_string();
+        assert!(message(vec![]).contains("invalid transaction"));
         let empty = TransactOperation { operation: None };
-        assert!(told(vec![check(None, b""), empty]).contains("operation 1 of the transaction is invalid"));
+        assert!(message(vec![check(None, b""), empty]).contains("operation 1 of the transaction is invalid"));
         let mkdir = wire::Operation::Mkdir(wire::Mkdir { path: "/abs".to_owned() });
-        assert!(told(vec![TransactOperation { operation: Some(mkdir) }]).contains("invalid path '/abs'"));
+        assert!(message(vec![TransactOperation { operation: Some(mkdir) }]).contains("invalid path '/abs'"));
     }
 }

@@ -1,4 +1,4 @@
-//! From quorumd's state to what the replica needs to know of it.
+//! Converts quorumd's status to the replica's view of the quorum.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use config_store_core::{ChangingRule, DeviceView, QuorumView, TwoNodeView};
 use quorate_proto::quorum::v1::{QuorumNode, QuorumStatus, quorum_node::State};
 use quorate_types::NodeId;
 
-/// The votes of the present ring; `None` while there is no ring that was counted.
+/// The votes of the current ring; `None` until quorumd has counted a ring's votes.
 pub(crate) fn view(status: &QuorumStatus) -> Option<QuorumView> {
     if !status.ring_present {
         return None;

@@ -18,7 +18,7 @@ const BURST_BYTES: usize = 1 << 20;
 struct Watcher {
     prefixes: Vec<ConfigPath>,
     /// The version that the watcher resumed from or was last notified of.
-    knows: u64,
+    seen_version: u64,
     /// The resume point, until it is verified against this replica's history.
     resumed: Option<Resume>,
     bursts: mpsc::Sender<Result<Burst, Error>>,
@@ -40,22 +40,22 @@ impl Watchers {
         after: Option<Resume>,
     ) -> Result<Watch, Error> {
         let (version, log) = (replica.committed(), replica.log());
-        let (knows, backlog, resumed) = match after.map(|after| (after, after.fits(replica))) {
+        let (seen_version, backlog, resumed) = match after.map(|after| (after, after.fits(replica))) {
             None => (version, bursts(&[], &prefixes, tree, version, log), None),
             Some((_, Some(false))) => (version, vec![reloaded(version, log)], None),
             Some((after, fits)) => {
                 let missed = replica
                     .changes_since(after.version)
                     .map_err(|compacted| Error::Compacted { oldest: compacted.oldest })?;
-                let knows = version.max(after.version);
-                let mut backlog = bursts(&missed, &prefixes, tree, knows, log);
+                let seen_version = version.max(after.version);
+                let mut backlog = bursts(&missed, &prefixes, tree, seen_version, log);
                 // Echo its resume point, because it may resume again before this replica is in sync.
                 for burst in
                     backlog.iter_mut().filter(|burst| burst.version == after.version && fits.is_none())
                 {
                     burst.history = after.history;
                 }
-                (knows, backlog, fits.is_none().then_some(after))
+                (seen_version, backlog, fits.is_none().then_some(after))
             }
         };
         // One slot is reserved for the error that ends the stream of a slow reader.
@@ -65,7 +65,7 @@ impl Watchers {
             self.0.retain(|watcher| !watcher.bursts.is_closed());
             self.0.reserve(self.0.len());
         }
-        self.0.push(Watcher { prefixes, knows, resumed, bursts: sender });
+        self.0.push(Watcher { prefixes, seen_version, resumed, bursts: sender });
         Ok(Watch { backlog, bursts })
     }
 
@@ -85,12 +85,12 @@ impl Watchers {
     pub(crate) fn notify(&mut self, changes: &[Change], tree: &Tree, log: &Log) {
         let Some(version) = changes.last().map(|change| change.version) else { return };
         self.0.retain_mut(|watcher| {
-            let known = changes.partition_point(|change| change.version <= watcher.knows);
-            watcher.knows = version.max(watcher.knows);
+            let known = changes.partition_point(|change| change.version <= watcher.seen_version);
+            watcher.seen_version = version.max(watcher.seen_version);
             if !changes[known..].iter().any(|change| matches_any(change, &watcher.prefixes)) {
                 return !watcher.bursts.is_closed();
             }
-            let bursts = bursts(&changes[known..], &watcher.prefixes, tree, watcher.knows, log);
+            let bursts = bursts(&changes[known..], &watcher.prefixes, tree, watcher.seen_version, log);
             bursts.into_iter().all(|burst| watcher.send(burst))
         });
     }
@@ -124,7 +124,7 @@ fn reloaded(version: u64, log: &Log) -> Burst {
 
 impl Watcher {
     fn reset(&mut self, version: u64, log: &Log) -> bool {
-        (self.knows, self.resumed) = (version, None);
+        (self.seen_version, self.resumed) = (version, None);
         self.send(reloaded(version, log))
     }
 
@@ -139,7 +139,7 @@ impl Watcher {
 }
 
 fn matches_any(change: &Change, prefixes: &[ConfigPath]) -> bool {
-    prefixes.iter().any(|prefix| convert::concerns(change, prefix))
+    prefixes.iter().any(|prefix| convert::matches_prefix(change, prefix))
 }
 
 /// The changes below any of the prefixes. The last burst carries `version`.
@@ -212,9 +212,9 @@ mod tests {
         watchers.notify(&[written(5), written(6)], &tree, replica.log());
         watchers.notify(&[written(7), written(8)], &tree, replica.log());
 
-        let told = bursts.try_recv().expect("a burst").expect("no error");
-        assert_eq!(told.changes.iter().map(|change| change.version).collect::<Vec<_>>(), [8]);
-        assert_eq!(told.version, 8);
+        let received = bursts.try_recv().expect("a burst").expect("no error");
+        assert_eq!(received.changes.iter().map(|change| change.version).collect::<Vec<_>>(), [8]);
+        assert_eq!(received.version, 8);
         assert!(bursts.try_recv().is_err());
     }
 
@@ -257,7 +257,7 @@ mod tests {
     }
 
     /// A stand-alone replica that has created these directories.
-    fn alone_with(names: &[&str]) -> Replica {
+    fn standalone_with(names: &[&str]) -> Replica {
         use config_store_core::{Image, Input, Operation, OperationRequest, Output, RequestId, Settings};
         let now = std::time::Instant::now();
         let node = quorate_types::NodeId::new(1).expect("not 0");
@@ -290,18 +290,18 @@ mod tests {
     #[test]
     fn a_watcher_that_resumes_in_another_history_or_beyond_the_end_reloads() {
         let mut watchers = Watchers::default();
-        let first = watch(&mut watchers, &alone_with(&["a", "b"]), None).backlog.remove(0);
+        let first = watch(&mut watchers, &standalone_with(&["a", "b"]), None).backlog.remove(0);
         let after = Some(Resume { version: first.version, history: first.history });
-        let mut told = |names| kinds(&watch(&mut watchers, &alone_with(names), after).backlog);
+        let mut received = |names| kinds(&watch(&mut watchers, &standalone_with(names), after).backlog);
 
-        assert_eq!(told(&["a", "b", "c"]), [Kind::Put]);
-        assert_eq!(told(&["x", "b", "c"]), [Kind::Reloaded]);
-        assert_eq!(told(&["a"]), [Kind::Reloaded]);
+        assert_eq!(received(&["a", "b", "c"]), [Kind::Put]);
+        assert_eq!(received(&["x", "b", "c"]), [Kind::Reloaded]);
+        assert_eq!(received(&["a"]), [Kind::Reloaded]);
     }
 
     #[test]
     fn a_resume_point_ahead_of_the_replica_is_validated_once_it_is_in_sync() {
-        let history = history_at(alone_with(&["a", "b"]).log(), 3);
+        let history = history_at(standalone_with(&["a", "b"]).log(), 3);
         for (names, expected) in [(["a", "b"], None), (["x", "b"], Some(vec![Kind::Reloaded]))] {
             let node = quorate_types::NodeId::new(1).expect("not 0");
             let empty = Replica::load(config_store_core::Settings::new(node, 1), Default::default());
@@ -309,7 +309,7 @@ mod tests {
             let mut watch = watch(&mut watchers, &empty, Some(Resume { version: 3, history }));
             assert_eq!((kinds(&watch.backlog), watch.backlog[0].history), (vec![], history));
 
-            watchers.in_sync(&alone_with(&names));
+            watchers.in_sync(&standalone_with(&names));
 
             assert_eq!(
                 watch.bursts.try_recv().ok().map(|burst| kinds(&[burst.expect("no error")])),
@@ -324,7 +324,7 @@ mod tests {
         let changes = [(1, "ha/groups.cfg"), (2, "hardware"), (3, "storage.cfg")];
         let changes = changes.map(|(version, name)| Change { path: path(name), ..written(version) });
 
-        let told = bursts(
+        let received = bursts(
             &changes,
             &["storage.cfg", "ha", "ha/groups.cfg"].map(path),
             &Tree::new(),
@@ -332,7 +332,7 @@ mod tests {
             &Log::default(),
         );
 
-        assert_eq!(told[0].changes.iter().map(|change| change.version).collect::<Vec<_>>(), [1, 3]);
+        assert_eq!(received[0].changes.iter().map(|change| change.version).collect::<Vec<_>>(), [1, 3]);
     }
 
     #[test]
@@ -352,8 +352,8 @@ mod tests {
             assert!(bytes < BURST_BYTES + 1024, "{bytes}");
             assert_eq!(burst.changes[0].version, next);
             next = burst.changes.last().map_or(0, |last| last.version) + 1;
-            let told = if at + 1 == bursts.len() { 20_500 } else { next - 1 };
-            assert_eq!(burst.version, told);
+            let expected = if at + 1 == bursts.len() { 20_500 } else { next - 1 };
+            assert_eq!(burst.version, expected);
         }
         assert_eq!(next, 20_001);
     }

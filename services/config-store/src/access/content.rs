@@ -13,7 +13,7 @@ use quorate_formats::{
 use quorate_types::GuestKind;
 
 use super::{denied, paths::Writable};
-use crate::{conf_guard::ConfRefusal, error::Error};
+use crate::{conf_guard::ConfRejection, error::Error};
 
 /// Not among them: `fencing`, `http_proxy`, `u2f`, `webauthn`.
 #[rustfmt::skip]
@@ -61,8 +61,8 @@ pub(super) fn check(
         Writable::Storage => storage(old, after),
         Writable::Datacenter => datacenter(old, after),
         Writable::Corosync => {
-            let text = std::str::from_utf8(after).map_err(|_| Error::ConfRefused(ConfRefusal::NotText))?;
-            let syntax = |error| Error::ConfRefused(ConfRefusal::Mistakes(ConfErrors(vec![error])));
+            let text = std::str::from_utf8(after).map_err(|_| Error::ConfRejected(ConfRejection::NotText))?;
+            let syntax = |error| Error::ConfRejected(ConfRejection::Invalid(ConfErrors(vec![error])));
             corosync(old, &corosync_conf::Tree::parse(text).map_err(syntax)?)
         }
     };

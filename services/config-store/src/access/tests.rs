@@ -1,4 +1,4 @@
-//! What sessions may read and write, on a tree in memory.
+//! Tests of the read and write permissions of sessions, on an in-memory tree.
 
 use quorate_proto::config::v1::{self as proto, change};
 
@@ -231,7 +231,7 @@ fn only_listed_keys_of_datacenter_cfg_and_corosync_conf_change() {
     ]);
     assert!(authorize(Access::Public, ring(conf("")), &Tree::new()).is_err());
     let typo = authorize(Access::Public, ring("totem {\n".to_owned()), &tree());
-    assert!(matches!(typo, Err(Error::ConfRefused(_))), "{typo:?}");
+    assert!(matches!(typo, Err(Error::ConfRejected(_))), "{typo:?}");
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn a_sessions_watch_names_no_private_path() {
 }
 
 #[test]
-fn nothing_is_made_where_the_mount_would_hide_it() {
+fn paths_shadowed_by_the_mount_are_rejected() {
     let verdict = |operation| authorize(Access::Full, operation, &Tree::new());
     let both = together(vec![put("a", "x"), rename("a", ".members")]);
     for hidden in [put("qemu-server/100.conf", "x"), mkdir("local"), both] {

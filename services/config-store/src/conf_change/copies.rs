@@ -9,7 +9,7 @@ use config_store_core::{
 };
 use quorate_daemon::telemetry::chain;
 
-use super::{BOUND, RETRY, Task, WRITE};
+use super::{RETRY_INTERVAL, RING_TIMEOUT_MIN, Task, WRITE_TIMEOUT};
 use crate::{
     conf_guard::is_being_renamed_to,
     error::Error,
@@ -103,15 +103,16 @@ impl Task {
         let is_idle = self.change.waits_for().is_none();
         // A crash can leave a file in the store that a member has rejected. Once active here, it could not be rolled
         // back.
-        let was_refused =
+        let was_rejected =
             self.rollback.as_ref().is_some_and(|it| it.config_version == stored.file.id.version);
         // The node missed the activation, and the others may no longer be reachable with its old file.
         let is_stranded = !is_quorate
-            && !was_refused
-            && self.last_quorate.elapsed() >= BOUND
+            && !was_rejected
+            && self.last_quorate.elapsed() >= RING_TIMEOUT_MIN
             && stored.gives_votes_to(&self.parts.name);
-        let is_rolling_back =
-            |file: &ConfFile| self.back.as_ref().is_some_and(|back| back.file.id == file.id);
+        let is_rolling_back = |file: &ConfFile| {
+            self.replacement.as_ref().is_some_and(|replacement| replacement.file.id == file.id)
+        };
         let done = match (winner, local) {
             (Winner::Store, _) if is_idle && (is_offered || is_stranded) => self.install(&stored).await,
             (_, Some(local)) if is_rolling_back(&local) => return,
@@ -121,7 +122,7 @@ impl Task {
                 Some(local),
             ) if !is_quorate => self.load(&local).await,
             (Winner::Local, Some(local)) if is_offered => {
-                self.retry = Instant::now() + RETRY;
+                self.retry = Instant::now() + RETRY_INTERVAL;
                 return self.publish(&local, &stored).await;
             }
             (Winner::Overruled(why), Some(local)) if is_offered && is_idle => {
@@ -138,7 +139,7 @@ impl Task {
         if self.obstacle.as_ref() != Some(&why) {
             tracing::error!(error = why, "the local corosync.conf and the cluster's still differ");
         }
-        (self.retry, self.obstacle) = (Instant::now() + RETRY, Some(why));
+        (self.retry, self.obstacle) = (Instant::now() + RETRY_INTERVAL, Some(why));
     }
 
     /// Makes the daemons load a newer local file while the store is read-only, because that file may restore the
@@ -151,7 +152,7 @@ impl Task {
         self.check(local).await?;
         tracing::warn!(config_version = local.id.version, "no quorum: loading the newer local corosync.conf");
         self.parts.readers.reload(&self.parts.shutdown).await;
-        self.retry = Instant::now() + RETRY;
+        self.retry = Instant::now() + RETRY_INTERVAL;
         Ok(())
     }
 
@@ -172,7 +173,7 @@ impl Task {
                     .status
                     .log_event(&LogEvent::LocalConfPublished { version: local.id.version, dropped });
             }
-            Err(error @ (Error::ConfRefused(_) | Error::ConfNotRunnable(_))) => self.blocked(chain(&error)),
+            Err(error @ (Error::ConfRejected(_) | Error::ConfNotRunnable(_))) => self.blocked(chain(&error)),
             // Typically, another member has just written the same file.
             Err(error) => {
                 tracing::info!(error = chain(&error), "the local corosync.conf is not in the store yet")
@@ -187,7 +188,7 @@ impl Task {
         why: &Objection,
     ) -> Result<(), Unusable> {
         // A replica that has only just regained quorum may not know the newest members yet.
-        let is_current = self.parts.committer.barrier(Instant::now() + WRITE).await.is_ok()
+        let is_current = self.parts.committer.barrier(Instant::now() + WRITE_TIMEOUT).await.is_ok()
             && self.compare().is_some_and(|(now, _)| now.version == stored.version);
         if !is_current {
             return Ok(());

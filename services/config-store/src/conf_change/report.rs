@@ -18,7 +18,7 @@ use crate::{
 pub(crate) struct ConfNotes(Arc<Mutex<(Vec<String>, Option<ConfState>)>>);
 
 impl ConfNotes {
-    /// Sentences; none if all members use the same file and none is on its way.
+    /// Status notes; empty if all members use the same file and no change is pending.
     pub(crate) fn get(&self) -> Vec<String> {
         self.0.lock().0.clone()
     }
@@ -62,7 +62,7 @@ impl Task {
         self.parts.notes.set(notes, state);
     }
 
-    /// Only one member takes a rejected file back, but its writer may be on any.
+    /// Only one member rolls back a rejected file, but its writer may wait on any member.
     fn follow_rollback(&mut self, stored: Option<&StoredConf>) {
         if let Some((conf, reason)) = self.change.rejection()
             && self.file_to_restore().is_some()

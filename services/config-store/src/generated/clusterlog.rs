@@ -9,7 +9,7 @@ use super::json;
 /// Number of entries in the file, and the default for a response.
 pub(crate) const LOG_ENTRIES: usize = 50;
 
-/// The text, for entries that come newest first.
+/// Renders the file. `entries` must be ordered newest first.
 pub(crate) fn clusterlog<'a>(entries: impl Iterator<Item = &'a LogEntry>) -> String {
     let mut text = String::from("{\n\"data\": [\n");
     for (number, entry) in entries.enumerate() {

@@ -1,6 +1,6 @@
-//! Texts inside the generated files.
+//! String escaping for the generated files.
 
-/// A text in quotes, as JSON has it.
+/// Quotes and escapes a JSON string.
 pub(super) fn string(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -15,8 +15,8 @@ pub(super) fn string(text: &str) -> String {
     out
 }
 
-/// A text of the cluster log in quotes: ASCII only, control characters as `#` and three digits, what is beyond the
-/// basic plane dropped. pmxcfs leaves the backslash alone, which may end the JSON; here it is escaped.
+/// Quotes a cluster log string: ASCII only, control characters as `#` and three digits, characters outside the
+/// Basic Multilingual Plane dropped. Unlike pmxcfs, it escapes backslashes, which could make the JSON invalid.
 pub(super) fn ascii(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_reads_back_as_it_was() {
+    fn an_escaped_string_round_trips() {
         let text = "a\"b\\c\u{1}ä😀";
         assert_eq!(serde_json::from_str::<String>(&string(text)).expect("JSON"), text);
     }

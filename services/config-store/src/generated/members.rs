@@ -26,7 +26,7 @@ pub(crate) struct Members {
     pub(crate) nodes: Vec<Member>,
 }
 
-/// The text; `cluster` is `None` on a node that is in no cluster.
+/// Renders the file. `cluster` is `None` on a standalone node.
 pub(crate) fn members(node: &str, version: u64, cluster: Option<&Members>) -> String {
     let mut text = format!("{{\n\"nodename\": {},\n\"version\": {version}", json::string(node));
     if let Some(cluster) = cluster {

@@ -12,7 +12,7 @@ fn columns(key: &str) -> Option<usize> {
     }
 }
 
-/// The text, for keys in order.
+/// Renders the file. `metrics` must be sorted by key.
 pub(crate) fn rrd<'a>(metrics: impl Iterator<Item = (&'a str, &'a Bytes)>) -> Vec<u8> {
     let mut text = Vec::new();
     for (key, values) in metrics {

@@ -51,14 +51,14 @@ pub(crate) const TRACKED: [&str; 43] = [
     "mapping/usb.cfg",
 ];
 
-/// What the file says.
+/// The counters in the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Version {
     /// When this daemon started, in whole UTC seconds: the counters are comparable while it is the same.
     pub(crate) start: u32,
-    /// Rises with members, addresses, votes and corosync.conf.
+    /// Increases when members, addresses, votes or corosync.conf change.
     pub(crate) cluster: u64,
-    /// Rises with the list of guests.
+    /// Increases when the list of guests changes.
     pub(crate) guests: u64,
     /// One counter for each of [`TRACKED`].
     pub(crate) paths: [u64; TRACKED.len()],
@@ -66,7 +66,7 @@ pub(crate) struct Version {
     pub(crate) values: Vec<(String, Vec<(String, u64)>)>,
 }
 
-/// The text.
+/// Renders the file.
 pub(crate) fn version(version: &Version) -> String {
     let mut text = format!(
         "{{\n\"starttime\": {},\n\"clinfo\": {},\n\"vmlist\": {},\n",

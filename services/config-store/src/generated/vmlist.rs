@@ -15,7 +15,7 @@ pub(crate) struct GuestLine {
     pub(crate) version: u64,
 }
 
-/// The text.
+/// Renders the file.
 pub(crate) fn vmlist(version: u64, guests: &[GuestLine]) -> String {
     if guests.is_empty() {
         return format!("{{\n\"version\": {version}\n\n}}\n");

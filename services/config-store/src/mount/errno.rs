@@ -124,7 +124,7 @@ fn of_error(error: &Error) -> Errno {
         Error::Entry(error) => of_operation(error),
         Error::Request { error, .. } => of_request(error),
         // EINVAL would be right, but mv(1) reports it as an attempt to move a directory into itself.
-        Error::ConfRefused(_) | Error::ConfNotRunnable(_) => Errno::EPERM,
+        Error::ConfRejected(_) | Error::ConfNotRunnable(_) => Errno::EPERM,
         Error::Path { source: PathError::NameTooLong { .. } | PathError::PathTooLong { .. }, .. } => {
             Errno::ENAMETOOLONG
         }
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn a_bad_corosync_conf_is_not_permitted() {
-        let rejection = FsError::Write(Error::ConfRefused(crate::conf_guard::ConfRefusal::NotText));
+        let rejection = FsError::Write(Error::ConfRejected(crate::conf_guard::ConfRejection::NotText));
         assert_eq!(rejection.errno(), Errno::EPERM);
         assert!(rejection.reason().contains("not UTF-8"), "{}", rejection.reason());
     }

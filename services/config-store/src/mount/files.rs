@@ -463,7 +463,7 @@ mod tests {
         assert_eq!((file.content(), &file.location), (Bytes::from_static(b"first, second"), &location));
         file.retry_id = id;
         file.mark_lost(true);
-        assert!(!file.is_dirty(), "what is removed is not tried again");
+        assert!(!file.is_dirty(), "a removed file is not retried");
     }
 
     #[test]

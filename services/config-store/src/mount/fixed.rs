@@ -33,17 +33,17 @@ const LINKS: [Fixed; 4] = [
 ];
 
 impl Fixed {
-    /// All of them with their numbers.
+    /// All fixed entries, with their inode numbers.
     pub(super) fn all() -> impl Iterator<Item = (u64, Self)> {
         (FIRST..).zip(LINKS.into_iter().chain(GeneratedFile::ALL.map(Self::Generated)))
     }
 
-    /// The one with this number.
+    /// The entry with this inode number.
     pub(super) fn of(ino: u64) -> Option<Self> {
         Self::all().find(|(own, _)| *own == ino).map(|(_, fixed)| fixed)
     }
 
-    /// The one with this name, and its number.
+    /// The entry with this name, and its inode number.
     pub(super) fn named(name: &str) -> Option<(u64, Self)> {
         Self::all().find(|(_, fixed)| fixed.name() == name)
     }

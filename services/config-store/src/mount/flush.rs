@@ -173,11 +173,11 @@ impl Shared {
         }
         let is_temporary =
             matches!(&file.location, Location::Unsent { at: (_, name), .. } if is_temporary(name));
-        let takes = |path: ConfigPath| {
+        let is_allowed = |path: ConfigPath| {
             tree.allows(&Operation::Put { path, expect: Expect::Absent, content: file.content() })
         };
         let may_defer =
-            is_temporary && self.view.writable() && path_of(&file.location, &tree).is_some_and(takes);
+            is_temporary && self.view.writable() && path_of(&file.location, &tree).is_some_and(is_allowed);
         file.awaits_rename |= may_defer;
         may_defer
     }
@@ -359,7 +359,7 @@ fn is_permanent(error: &FsError) -> bool {
         error,
         FsError::NotFound
             | FsError::Write(
-                Error::Entry(_) | Error::Transaction(_) | Error::ConfRefused(_) | Error::ConfNotRunnable(_)
+                Error::Entry(_) | Error::Transaction(_) | Error::ConfRejected(_) | Error::ConfNotRunnable(_)
             )
     )
 }

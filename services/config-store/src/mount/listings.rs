@@ -36,7 +36,7 @@ const REMOVED_NAMES_MAX: usize = 1 << 16;
 /// One entry of a listed directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Listed {
-    /// Where a reader continues after this entry.
+    /// The offset at which a reader continues after this entry.
     pub(super) offset: u64,
     pub(super) ino: u64,
     pub(super) kind: FileType,
@@ -92,7 +92,7 @@ impl Directory {
 
 /// How a new handle uses the kernel's cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum CacheUse {
     Keep,
     DropFirst,
     Bypass,
@@ -174,7 +174,7 @@ impl Table {
     }
 
     /// Decides how a new handle of a directory uses the cache, and counts it as a reader if it does.
-    fn use_of_cache(&mut self, tree: &Tree, ino: u64) -> Result<Use, FsError> {
+    fn use_of_cache(&mut self, tree: &Tree, ino: u64) -> Result<CacheUse, FsError> {
         let (inode, now) = (self.directory(tree, ino)?, self.stamp(tree));
         let known = self.listings.directories.get(&ino).map_or(Cache::Unknown, |directory| directory.cache);
         let cache = match known {
@@ -189,11 +189,11 @@ impl Table {
         let directory = self.listings.directories.entry(ino).or_default();
         directory.cache = cache;
         let decision = match cache {
-            Cache::Unknown if directory.readers > 0 => return Ok(Use::Bypass),
-            Cache::Unknown => Use::DropFirst,
-            Cache::Empty | Cache::Holds { .. } => Use::Keep,
+            Cache::Unknown if directory.readers > 0 => return Ok(CacheUse::Bypass),
+            Cache::Unknown => CacheUse::DropFirst,
+            Cache::Empty | Cache::Holds { .. } => CacheUse::Keep,
         };
-        if decision == Use::DropFirst {
+        if decision == CacheUse::DropFirst {
             directory.names.clear();
         }
         directory.readers += 1;
@@ -229,14 +229,14 @@ impl Shared {
     pub(super) fn open_directory(&self, ino: u64) -> Result<Opened, FsError> {
         let decision = self.table().use_of_cache(&self.view.tree(), ino)?;
         // Explicitly, because some kernels keep the cache of a directory even without `FOPEN_KEEP_CACHE`.
-        let is_dropped = decision == Use::DropFirst && self.drop_pages(ino);
+        let is_dropped = decision == CacheUse::DropFirst && self.drop_pages(ino);
         let mut table = self.table();
         match (decision, table.listings.directories.get_mut(&ino)) {
-            (Use::DropFirst, Some(directory)) if is_dropped => directory.cache = Cache::Empty,
-            (Use::DropFirst, _) => table.listings.close(ino),
-            (Use::Keep | Use::Bypass, _) => {}
+            (CacheUse::DropFirst, Some(directory)) if is_dropped => directory.cache = Cache::Empty,
+            (CacheUse::DropFirst, _) => table.listings.close(ino),
+            (CacheUse::Keep | CacheUse::Bypass, _) => {}
         }
-        let is_cached = is_dropped || decision == Use::Keep;
+        let is_cached = is_dropped || decision == CacheUse::Keep;
         // It is listed at the first `readdir`.
         let handle = table.files.add(Handle::Directory { entries: Arc::default(), is_cached });
         let cached = FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE;
@@ -289,13 +289,13 @@ mod tests {
     }
 
     /// Opens the root, lists it and closes it, as `Shared` does.
-    fn read(table: &mut Table, tree: &Tree) -> Use {
+    fn read(table: &mut Table, tree: &Tree) -> CacheUse {
         let decision = table.use_of_cache(tree, ROOT_INO).expect("a directory");
-        if decision == Use::DropFirst {
+        if decision == CacheUse::DropFirst {
             table.listings.directories.get_mut(&ROOT_INO).expect("opened").cache = Cache::Empty;
         }
-        table.list(tree, ROOT_INO, decision != Use::Bypass).expect("a directory");
-        if decision != Use::Bypass {
+        table.list(tree, ROOT_INO, decision != CacheUse::Bypass).expect("a directory");
+        if decision != CacheUse::Bypass {
             table.listings.close(ROOT_INO);
         }
         decision
@@ -306,32 +306,32 @@ mod tests {
         let (mut table, mut tree) = (Table::default(), Tree::new());
         tree.apply(1, 1, &Operation::Mkdir { path: "d".parse().expect("a path") }).expect("allowed");
         put(&mut tree, "a");
-        assert_eq!([read(&mut table, &tree), read(&mut table, &tree)], [Use::DropFirst, Use::Keep]);
+        assert_eq!([read(&mut table, &tree), read(&mut table, &tree)], [CacheUse::DropFirst, CacheUse::Keep]);
 
         put(&mut tree, "a");
         put(&mut tree, "d/elsewhere");
-        assert_eq!(read(&mut table, &tree), Use::Keep);
+        assert_eq!(read(&mut table, &tree), CacheUse::Keep);
 
         put(&mut tree, "b");
-        assert_eq!([read(&mut table, &tree), read(&mut table, &tree)], [Use::DropFirst, Use::Keep]);
+        assert_eq!([read(&mut table, &tree), read(&mut table, &tree)], [CacheUse::DropFirst, CacheUse::Keep]);
 
         let ino = table.inodes.allocate();
         table.files.create(ino, (ROOT, Arc::from("unsent")), OnConflict::Merge, 1);
-        assert_eq!(read(&mut table, &tree), Use::DropFirst);
+        assert_eq!(read(&mut table, &tree), CacheUse::DropFirst);
         table.files.mark_lost(ino, false);
-        assert_eq!(read(&mut table, &tree), Use::DropFirst);
+        assert_eq!(read(&mut table, &tree), CacheUse::DropFirst);
     }
 
     #[test]
     fn an_outdated_cache_is_bypassed_while_another_handle_can_add_to_it() {
         let (mut table, mut tree) = (Table::default(), Tree::new());
         read(&mut table, &tree);
-        assert_eq!(table.use_of_cache(&tree, ROOT_INO).expect("a directory"), Use::Keep);
+        assert_eq!(table.use_of_cache(&tree, ROOT_INO).expect("a directory"), CacheUse::Keep);
         put(&mut tree, "a");
 
-        assert_eq!([read(&mut table, &tree), read(&mut table, &tree)], [Use::Bypass; 2]);
+        assert_eq!([read(&mut table, &tree), read(&mut table, &tree)], [CacheUse::Bypass; 2]);
         table.listings.close(ROOT_INO);
-        assert_eq!(read(&mut table, &tree), Use::DropFirst);
+        assert_eq!(read(&mut table, &tree), CacheUse::DropFirst);
     }
 
     #[test]

@@ -123,7 +123,7 @@ pub(crate) struct Settings {
 #[derive(Debug, thiserror::Error)]
 enum MountError {
     #[error("node.toml sets mount = false")]
-    NotWanted,
+    Disabled,
     #[error("configd does not run as root")]
     NotRoot,
     #[error("/dev/fuse is missing; load the fuse kernel module, then restart configd")]
@@ -201,7 +201,7 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
 
 async fn mount(settings: Settings) -> Result<Running, MountError> {
     if !settings.wanted {
-        return Err(MountError::NotWanted);
+        return Err(MountError::Disabled);
     }
     if !geteuid().is_root() {
         return Err(MountError::NotRoot);

@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn new_content_concerns_the_file_and_not_its_name() {
+    fn new_content_invalidates_the_file_and_not_its_name() {
         let mut world = World::new();
         let (inode, _) = world.put("a", "1");
         assert_eq!(world.put("a", "2").1, [], "the kernel has not looked it up");
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rename_concerns_both_names_and_what_was_replaced() {
+    fn a_rename_invalidates_both_names_and_the_replaced_file() {
         let mut world = World::new();
         let (one, _) = world.put("a", "1");
         let (two, _) = world.put("b", "2");

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_only_grows_keeps_what_it_has() {
+    fn extending_a_file_preserves_its_content() {
         let mut pending = Pending::default();
         pending.set_size(6);
         assert_eq!(pieces(&pending), [(6, true, String::new())]);
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(pieces(&pending), [(10, false, "one two".to_owned())]);
         pending.write(0, b"x");
         pending.rebase(20);
-        assert_eq!(pieces(&pending).len(), 2, "what was written elsewhere stays where it is");
+        assert_eq!(pieces(&pending).len(), 2, "extents are not rebased after a positioned write");
         assert_eq!(pieces(&pending)[1].0, 10);
     }
 

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_list_of_mounts_is_read() {
+    fn a_mountinfo_line_is_parsed() {
         let line = "61 28 0:45 / /tmp/a\\040b/etc/pve rw,nosuid - fuse quorate rw,user_id=0,group_id=0";
         let mounted = Mounted {
             id: 61,

@@ -20,7 +20,7 @@ type Found = (Stat, Bytes);
 pub(super) struct Retries(VecDeque<(u32, Option<Found>)>);
 
 impl Retries {
-    /// A thread has looked a file up.
+    /// Records the result of a thread's lookup.
     pub(super) fn found(&mut self, pid: u32, stat: Stat, content: &Bytes) {
         if let Some((_, found)) = self.0.iter_mut().find(|(of, _)| *of == pid) {
             *found = Some((stat, content.clone()));
@@ -51,7 +51,7 @@ impl Retries {
         Err(FsError::Stale)
     }
 
-    /// Nothing is kept for this thread any more.
+    /// Stops tracking a thread.
     pub(super) fn end(&mut self, pid: u32) {
         self.0.retain(|(of, _)| *of != pid);
     }

@@ -45,14 +45,18 @@ impl World {
         let directory = tempfile::tempdir().expect("a directory");
         let view = View::new(Tree::new());
         let (to_driver, commands) = mpsc::channel(1);
-        let nobody = quorate_daemon::client::socket_channel("/nonexistent".into());
+        let unreachable_channel = quorate_daemon::client::socket_channel("/nonexistent".into());
         let settings = Settings {
             at: directory.path().to_owned(),
             wanted: true,
             node: "hp1".parse().expect("a name"),
             mounted: Mounted::default(),
             view: view.clone(),
-            committer: Committer::new(ReplicaHandle { commands: to_driver }, view.clone(), nobody),
+            committer: Committer::new(
+                ReplicaHandle { commands: to_driver },
+                view.clone(),
+                unreachable_channel,
+            ),
             generated: Arc::new(Counter(view.clone())),
         };
         let running = match mount(settings).await {
@@ -177,7 +181,7 @@ async fn open_files_and_directories_outlast_a_reload_and_show_what_it_changed() 
     world.running.shared.jobs.caught_up().await;
 
     assert_eq!(fs::read_link(&held).expect("a link"), at.join("d"));
-    // A look-up is what would show the kernel another generation.
+    // A lookup would reveal a changed generation to the kernel.
     assert_eq!(text(at.join("d/open")), "afterwards");
     assert_eq!(io::read_to_string(file).expect("still open"), "afterwards");
     assert!(!held.join("old").exists());

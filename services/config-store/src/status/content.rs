@@ -39,7 +39,7 @@ impl Status {
         self.0.debug.load(Ordering::Relaxed)
     }
 
-    /// Version of `.members`. It is a sum of counters that only rise, so it rises with each of them.
+    /// Version of `.members`. It is a sum of monotonic counters, so it increases with each of them.
     fn cluster_version(&self, cluster_changes: u64) -> u64 {
         self.store().changes() + cluster_changes + self.0.quorum_changes.load(Ordering::Acquire)
     }

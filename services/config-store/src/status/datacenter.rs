@@ -39,9 +39,9 @@ impl Status {
             is_ours.then(|| entry.content().clone())
         });
         let Some(content) = content else { return };
-        for mistake in datacenter::mistakes(&content).into_iter().take(LOGGED_MAX) {
-            tracing::warn!(%mistake, "a file was written with a mistake");
-            self.log_event(&LogEvent::DatacenterInvalid { mistake });
+        for error in datacenter::mistakes(&content).into_iter().take(LOGGED_MAX) {
+            tracing::warn!(%error, "datacenter.cfg was written with a validation error");
+            self.log_event(&LogEvent::DatacenterInvalid { error });
         }
     }
 }

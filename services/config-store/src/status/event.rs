@@ -39,10 +39,10 @@ pub(crate) enum LogEvent {
     },
     /// The store that is in use is damaged.
     DamageFound {
-        /// Which file, and how.
+        /// The affected file and the kind of corruption.
         damage: String,
     },
-    /// It was replaced by what this node has in memory.
+    /// The damaged store was rewritten from memory.
     StoreRewritten {
         /// Path of the archived store.
         kept: PathBuf,
@@ -50,7 +50,7 @@ pub(crate) enum LogEvent {
     /// datacenter.cfg was written with a validation error.
     DatacenterInvalid {
         /// The file, the key, the cause and the remedy.
-        mistake: String,
+        error: String,
     },
     /// This node's diverged writes were saved as a conflict copy.
     ConflictKept {
@@ -126,7 +126,7 @@ impl fmt::Display for LogEvent {
                     path.display()
                 )
             }
-            Self::DatacenterInvalid { mistake } => f.write_str(mistake),
+            Self::DatacenterInvalid { error } => f.write_str(error),
             Self::DamageFound { damage } => write!(f, "the store is corrupt: {damage}"),
             Self::StoreRewritten { kept } => {
                 write!(f, "the store was rewritten; the corrupt one is archived as {}", kept.display())

@@ -182,7 +182,7 @@ async fn a_node_that_leaves_is_offline_and_named_in_the_log() {
     assert!(version(&after) > version(&before));
 }
 
-fn alone() -> (Grpc, Status, tempfile::TempDir) {
+fn standalone() -> (Grpc, Status, tempfile::TempDir) {
     let dir = tempfile::tempdir().expect("temporary directory");
     let mut tree = Tree::new();
     let path = |text: &str| text.parse::<ConfigPath>().expect("a path");
@@ -203,7 +203,7 @@ fn alone() -> (Grpc, Status, tempfile::TempDir) {
 
 #[tokio::test]
 async fn a_standalone_node_serves_all_requests_locally() {
-    let (grpc, _, _dir) = alone();
+    let (grpc, _, _dir) = standalone();
     let publish = PublishRequest { key: "kv/x".into(), value: Bytes::from_static(b"1") };
     grpc.publish(Request::new(publish)).await.expect("allowed");
     let fetch = FetchRequest { key: "kv/x".into(), node: "n1".into() };
@@ -240,7 +240,7 @@ async fn a_standalone_node_serves_all_requests_locally() {
 
 #[tokio::test]
 async fn errors_carry_their_reason_code() {
-    let (grpc, _, _dir) = alone();
+    let (grpc, _, _dir) = standalone();
     let reason =
         |status: tonic::Status| (status.code(), grpc_status::reason(&status).expect("a reason").reason);
     let large = PublishRequest { key: "k".into(), value: vec![0; 32 * 1024 + 1].into() };
@@ -249,11 +249,11 @@ async fn errors_carry_their_reason_code() {
     let long = PublishRequest { key: "k".repeat(256), value: Bytes::new() };
     let error = grpc.publish(Request::new(long)).await.expect_err("too long");
     assert_eq!(reason(error), (Code::InvalidArgument, "KEY_INVALID".to_owned()));
-    let nobody = FetchRequest { key: "k".into(), node: "n9".into() };
-    let error = grpc.fetch(Request::new(nobody)).await.expect_err("no such node");
+    let unknown_node = FetchRequest { key: "k".into(), node: "n9".into() };
+    let error = grpc.fetch(Request::new(unknown_node)).await.expect_err("no such node");
     assert_eq!(reason(error), (Code::NotFound, "NODE_UNKNOWN".to_owned()));
-    let nothing = FetchRequest { key: "k".into(), node: String::new() };
-    let error = grpc.fetch(Request::new(nothing)).await.expect_err("no such key");
+    let unknown_key = FetchRequest { key: "k".into(), node: String::new() };
+    let error = grpc.fetch(Request::new(unknown_key)).await.expect_err("no such key");
     assert_eq!(reason(error), (Code::NotFound, "KEY_UNKNOWN".to_owned()));
     let no_file = GetGeneratedRequest { name: "members".into() };
     let error = grpc.get_generated(Request::new(no_file)).await.expect_err("no such file");
@@ -262,7 +262,7 @@ async fn errors_carry_their_reason_code() {
 
 #[test]
 fn the_debug_file_shows_the_current_setting() {
-    let (_, status, _dir) = alone();
+    let (_, status, _dir) = standalone();
     assert_eq!(status.content(GeneratedFile::Debug), "0\n");
     status.set_debug(true);
     assert_eq!(status.content(GeneratedFile::Debug), "1\n");

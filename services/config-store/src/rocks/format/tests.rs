@@ -16,7 +16,7 @@ use crate::{
     driver::would_fail_again,
     error::Error,
     identity::Identity,
-    opening::{self, Opened, Place},
+    opening::{self, Opened, StoreLocation},
     rocks::{Store, StoreError},
 };
 
@@ -79,8 +79,8 @@ fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
 /// Opens the store as a member with peers, which replaces a corrupt one.
 fn start(dir: &TempDir) -> Result<Opened, Error> {
     let member = Identity { node: NodeId::new(1).ok(), cluster: "lab".to_owned() };
-    let place = Place { path: &dir.path().join("tree"), repair: true };
-    opening::open_or_read(place, &member).map(|(opened, _)| opened)
+    let location = StoreLocation { path: &dir.path().join("tree"), repair: true };
+    opening::open_or_read(location, &member).map(|(opened, _)| opened)
 }
 
 fn rejected_unchanged(dir: &TempDir, cause: &str) -> Error {
