@@ -11,7 +11,7 @@
 //! | [`proxy`] | listeners, connection limits, and the path of a call to a daemon or another node |
 //! | [`access`] | the management of users, API tokens and permissions |
 //! | [`auth`] | authentication, users and sessions |
-//! | [`authz`] | what each method requires of its caller |
+//! | [`authz`] | the credentials and privileges that each method requires |
 //! | `realms` | the clients of PAM, LDAP and OpenID Connect |
 //! | `tasks` | the task service |
 //! | [`pki`] | the certificates of the TLS port |
@@ -80,7 +80,7 @@ pub struct Gateway {
     router: Router,
     metrics: Router,
     socket: UnixListener,
-    /// Or why they are not bound yet.
+    /// The ports, or the reason why they are not bound yet.
     ports: Result<Ports, String>,
     /// `gateway_listen` of node.toml, or its default.
     listen: Vec<IpAddr>,

@@ -84,7 +84,7 @@ pub(super) async fn list(
     Ok(api::ListAclResponse { entries: entries.collect(), next_page_token })
 }
 
-/// The subjects of a request, as `user.cfg` spells them. Those of existing entries can be withdrawn even if they are gone.
+/// The subjects of a request, as `user.cfg` spells them. Those of existing entries can be removed even if they no longer exist.
 fn subjects(access: &AccessControl, request: &api::UpdateAclRequest) -> Result<Vec<String>, Error> {
     let listed: BTreeSet<&String> =
         access.acl().filter(|_| request.delete).flat_map(|line| &line.subjects).collect();
@@ -113,8 +113,8 @@ fn subjects(access: &AccessControl, request: &api::UpdateAclRequest) -> Result<V
     Ok(subjects.into_iter().collect())
 }
 
-/// An entry replaces inherited roles, so even a grant can take privileges away. Only `Permissions.Modify` on `/` may narrow an
-/// administrator, and a caller that `is_limited` may take only what it has itself.
+/// An entry replaces inherited roles, so even a grant can remove privileges. Only `Permissions.Modify` on `/` may restrict an
+/// administrator, and a caller that `is_limited` may remove only privileges that it holds.
 fn check_losses(edit: &Edit, actor: &Actor, subjects: &[String], is_limited: bool) -> Result<(), Error> {
     if actor.grants_anything() {
         return Ok(());
@@ -145,7 +145,7 @@ pub(super) async fn update(
     if roles.is_empty() {
         return Err(Error::invalid_field("roles", "at least one role is required"));
     }
-    // Without Permissions.Modify, only what the caller has can be passed on.
+    // Without Permissions.Modify, the caller can grant only privileges that it holds.
     let is_limited = !actor.permissions.has(&path, Privilege::PermissionsModify);
     let own = if propagates {
         actor.permissions.below(&path) & actor.permissions.on(&path)

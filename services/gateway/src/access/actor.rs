@@ -1,4 +1,4 @@
-//! The caller of a management call, and whom it may see and manage.
+//! The caller of a management call, and the users that it may view and manage.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use crate::{
     realms::{Kind, realm_of},
 };
 
-/// Seconds for which an OpenID login stands in for the password that its user lacks.
+/// Seconds for which an OpenID login replaces password confirmation, since its user has no password.
 const RECENT: u64 = 300;
 
 /// The ACL path above all groups.
@@ -94,15 +94,20 @@ impl Actor {
             || access.groups_of(user).any(|group| self.has_any(&group_path(group), privileges))
     }
 
-    pub(super) fn sees(&self, access: &AccessControl, user: &str) -> bool {
+    pub(super) fn can_view(&self, access: &AccessControl, user: &str) -> bool {
         self.id().map(owner) == Some(user)
             || self.has_over(access, user, &[Privilege::UserModify, Privilege::SysAudit])
     }
 
-    /// The full name of an existing user that `may` allows. Who is not allowed does not learn whether it exists.
-    fn find(&self, access: &AccessControl, name: &str, may: &dyn Fn(&str) -> bool) -> Result<String, Error> {
+    /// The full name of an existing user that passes `is_allowed`. An unauthorized caller does not learn whether it exists.
+    fn find(
+        &self,
+        access: &AccessControl,
+        name: &str,
+        is_allowed: &dyn Fn(&str) -> bool,
+    ) -> Result<String, Error> {
         let user = super::input::user(access, name)?;
-        if !may(&user) {
+        if !is_allowed(&user) {
             return Err(self.missing(GROUPS, Privilege::UserModify));
         }
         if user == ROOT || access.users.contains_key(&user) {
@@ -112,17 +117,17 @@ impl Actor {
         }
     }
 
-    /// A user whom the caller may see.
+    /// Resolves a user that the caller may view.
     pub(super) fn visible(&self, access: &AccessControl, name: &str) -> Result<String, Error> {
-        self.find(access, name, &|user| self.sees(access, user))
+        self.find(access, name, &|user| self.can_view(access, user))
     }
 
-    /// A user whose account the caller may change.
+    /// Resolves a user whose account the caller may change.
     pub(super) fn managed(&self, access: &AccessControl, name: &str) -> Result<String, Error> {
         self.find(access, name, &|user| self.has_over(access, user, &[Privilege::UserModify]))
     }
 
-    /// A user whose credentials the caller may change: itself, or a managed one who has no privilege that the caller lacks.
+    /// Resolves a user whose credentials the caller may change: itself, or a managed user with no privilege that the caller lacks.
     pub(super) fn controlled(&self, access: &AccessControl, name: &str) -> Result<String, Error> {
         let user = self.find(access, name, &|user| {
             self.is(user) || self.has_over(access, user, &[Privilege::UserModify])

@@ -24,7 +24,7 @@ use crate::{
     realms::{Realms, SECRETS},
 };
 
-/// Attempts of an edit that conflicts with other writers: other nodes, and guestd for pools.
+/// Maximum attempts for an edit that conflicts with other writers: other nodes, and guestd for pools.
 const ATTEMPTS: u64 = 20;
 
 /// The files during an edit.
@@ -75,7 +75,7 @@ impl Edit {
         Ok(())
     }
 
-    /// Removes every trace of a user, and logs it out.
+    /// Removes all data of a user, and logs it out.
     pub(super) fn purge(&mut self, user: &str) {
         let subjects = [user.to_owned()].into();
         self.remove_entries(&subjects);

@@ -19,9 +19,9 @@ use crate::{
     error::Error,
 };
 
-/// Factors of one user, who needs no privilege to add them.
+/// Maximum number of factors per user. Adding one requires no privilege.
 const FACTORS_MAX: usize = 16;
-/// Bytes of a TOTP URI.
+/// Maximum length of a TOTP URI, in bytes.
 const URI_MAX: usize = 512;
 const RECOVERY_KEYS: usize = 10;
 

@@ -16,9 +16,9 @@ use crate::{
     error::Error,
 };
 
-/// Bytes of a comment that needs a privilege to write.
+/// Maximum length in bytes of a comment that requires a privilege to write.
 pub(super) const COMMENT_MAX: usize = 2048;
-/// Bytes of other free text. Any user can store some, and the files have a size limit.
+/// Maximum length in bytes of other free text. Any user can store some, and the files have a size limit.
 pub(super) const TEXT_MAX: usize = 256;
 
 pub(super) fn user(access: &AccessControl, name: &str) -> Result<String, Error> {

@@ -5,7 +5,7 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `actor.rs` | the caller, and whom it may see and manage |
+//! | `actor.rs` | the caller, and the users that it may view and manage |
 //! | `edit.rs` | one transaction on the files, with the check against privilege escalation |
 //! | `input.rs` | validation of names, text and times |
 //! | `users.rs`, `tokens.rs`, `factors.rs`, `groups.rs` | UserService |

@@ -19,9 +19,9 @@ use crate::{
     realms::{Realm, Realms, directory::Profile, realm_of},
 };
 
-/// Bytes up to which a provider can extend `user.cfg`. The rest of the file's 1 MiB stays free for administrators.
+/// Size in bytes up to which a provider can extend `user.cfg`. The rest of the file's 1 MiB stays free for administrators.
 const FILE_MAX: usize = 768 << 10;
-/// Groups in the claim of one login.
+/// Maximum number of groups in the claim of one login.
 const CLAIMED_MAX: usize = 1000;
 
 /// Changes to `user.cfg`, computed without I/O.
@@ -190,7 +190,7 @@ impl Plan {
                 FILE_MAX >> 10
             ));
         }
-        // Losing a group or an ACL entry can also be a gain.
+        // Losing a group or an ACL entry can also add privileges.
         let users = edit.access.users.keys().chain(self.users.keys());
         edit.affected = users.filter(|user| realm_of(user) == realm.name).cloned().collect();
         Ok(())

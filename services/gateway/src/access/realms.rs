@@ -27,9 +27,9 @@ use crate::{
 };
 
 const REALMS_MAX: usize = 64;
-/// Bytes of a value.
+/// Maximum length of a value, in bytes.
 const VALUE_MAX: usize = 2048;
-/// The keys that decide who receives the realm's secret.
+/// The keys that determine which server receives the realm's secret.
 const DESTINATION: [&str; 8] =
     ["server1", "server2", "port", "mode", "secure", "verify", "capath", "issuer-url"];
 
@@ -61,7 +61,7 @@ fn changed(before: &Realm, changes: &BTreeMap<String, String>) -> Result<Realm, 
         if !realm.kind.has(key) {
             return Err(invalid(format!(
                 "a realm of type {} has no option '{}'",
-                realm.kind.word(),
+                realm.kind.name(),
                 excerpt(key)
             )));
         }
@@ -97,7 +97,7 @@ fn rewrite(edit: &mut Edit, change: impl FnOnce(&mut SectionConfig)) -> Result<(
     Ok(())
 }
 
-/// Whoever configures a realm can log in as any of its users, in any of its groups. That takes all their privileges.
+/// A realm's administrator can log in as any of its users, in any of its groups, and so must hold all their privileges.
 fn require_control(edit: &Edit, actor: &Actor, realm: &str) -> Result<(), Error> {
     if actor.grants_anything() {
         return Ok(());
@@ -130,7 +130,7 @@ fn require_control(edit: &Edit, actor: &Actor, realm: &str) -> Result<(), Error>
     })
 }
 
-/// Checks the settings that reach beyond the realm. Both versions have their secret.
+/// Checks the settings that have effects outside the realm. Both versions include their secret.
 fn authorize(actor: &Actor, before: &Realm, after: &Realm, is_secret_given: bool) -> Result<(), Error> {
     let differs = |key: &str| before.get(key) != after.get(key);
     let is_redirected = DESTINATION.into_iter().any(differs);
@@ -167,8 +167,8 @@ fn put(config: &mut SectionConfig, realm: &Realm) {
     if realm.flag("default", false) {
         config.iter_mut().filter(|other| other.name != realm.name).for_each(|other| other.set("default", ""));
     }
-    let is_own = |section: &Section| section.name == realm.name && section.kind == realm.kind.word();
-    config.find_or_insert(is_own, Section::new(realm.kind.word(), &realm.name));
+    let is_own = |section: &Section| section.name == realm.name && section.kind == realm.kind.name();
+    config.find_or_insert(is_own, Section::new(realm.kind.name(), &realm.name));
     for section in config.iter_mut().filter(|section| is_own(section)) {
         let old: Vec<String> = section.entries().map(|(key, _)| key.to_owned()).collect();
         old.iter().chain(realm.settings.keys()).for_each(|key| section.set(key, realm.text(key)));

@@ -44,7 +44,7 @@ async fn resolve(logins: &Logins, field: &'static str, name: &str) -> Result<Str
 /// The users in `user.cfg` that the caller may see.
 pub(crate) async fn list(logins: &Logins, actor: &Actor) -> Result<Vec<User>, Error> {
     let accounts = logins.sessions.accounts().await?;
-    let visible = accounts.access.users.values().filter(|line| actor.sees(&accounts.access, &line.name));
+    let visible = accounts.access.users.values().filter(|line| actor.can_view(&accounts.access, &line.name));
     Ok(visible.map(|line| user(&accounts, line)).collect())
 }
 

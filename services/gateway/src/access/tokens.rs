@@ -13,7 +13,7 @@ use crate::{
     error::Error,
 };
 
-/// Tokens of one user, who needs no privilege to create them.
+/// Maximum number of tokens per user. Creating one requires no privilege.
 const TOKENS_MAX: usize = 100;
 
 pub(super) fn wire(token: &TokenLine) -> api::Token {

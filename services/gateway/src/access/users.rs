@@ -32,7 +32,7 @@ pub(super) async fn list(
     let only = if request.id.is_empty() { String::new() } else { actor.visible(access, &request.id)? };
     let root = UserLine { name: ROOT.to_owned(), enabled: true, ..UserLine::default() };
     let names: BTreeSet<&String> =
-        access.users.keys().chain([&root.name]).filter(|name| actor.sees(access, name)).collect();
+        access.users.keys().chain([&root.name]).filter(|name| actor.can_view(access, name)).collect();
     let (names, next_page_token) =
         input::page(names.into_iter(), &only, (request.page_size, &request.page_token))?;
     let user = |name: &String| {
@@ -50,7 +50,7 @@ pub(super) async fn list(
             has_password: accounts.has_password(name),
             has_second_factor: accounts.factors.of(name).is_usable(),
             restriction: accounts.restriction(name, now()),
-            realm_type: accounts.realms.kind_of(name).map_or("", Kind::word).to_owned(),
+            realm_type: accounts.realms.kind_of(name).map_or("", Kind::name).to_owned(),
         }
     };
     Ok(api::ListUsersResponse { users: names.into_iter().map(user).collect(), next_page_token })

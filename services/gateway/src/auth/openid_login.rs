@@ -64,7 +64,7 @@ pub(crate) async fn begin(
         .providers
         .limit(&realm.name, LOGIN_TIMEOUT, url)
         .await
-        .map_err(|failure| failure.concealed(realm))?;
+        .map_err(|failure| failure.redacted(realm))?;
     logins.succeeded(&realm.name, "", actor.from);
     Ok(api::BeginOpenIdLoginResponse { url })
 }
@@ -129,7 +129,7 @@ async fn by_code(
             logins.log_failure(&format!("unknown@{name}"), from).await;
             Err(Error::OpenIdRejected(cause))
         }
-        Err(failure) => Err(failure.concealed(realm)),
+        Err(failure) => Err(failure.redacted(realm)),
     }
 }
 
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_that_the_provider_has_not_verified_names_nobody() {
+    fn an_unverified_email_address_is_rejected_as_a_user_name() {
         let mut realm = Realm::new("sso", Kind::OpenId);
         let claims = |verified: Value| json!({ "sub": "root@pam", "email": "a@example.org", "email_verified": verified });
         assert_eq!(user_of(&realm, &claims(false.into())).unwrap(), "root@pam@sso");

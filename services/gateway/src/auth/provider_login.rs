@@ -60,7 +60,7 @@ impl Logins {
                 Err(Failure::Rejected(cause)) => {
                     tracing::info!(user, ?cause, "the provider rejected a password")
                 }
-                Err(failure) => return Err(failure.concealed(realm)),
+                Err(failure) => return Err(failure.redacted(realm)),
             }
         }
         tokio::time::sleep_until(earliest).await;

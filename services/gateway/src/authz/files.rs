@@ -1,4 +1,4 @@
-//! The needs of config store paths, so that a file is no way around the ACL of what it describes.
+//! The privileges required for config store paths, so that file access cannot bypass the ACL of the object that a file describes.
 //!
 //! configd also hides secrets from users, and limits their writes to an allow-list.
 
@@ -12,12 +12,12 @@ use quorate_formats::{
 };
 use quorate_proto::config::v1::{TransactRequest, transact_operation::Operation};
 
-use super::needs::{Need, Needs, guest_path, node_path};
+use super::requirements::{Condition, Requirements, guest_path, node_path};
 
 /// The object whose ACL applies to a path.
 enum Object<'a> {
-    /// A directory that only leads to guests' files.
-    Skeleton,
+    /// An ancestor directory of guests' files.
+    ParentDirectory,
     GuestConfig(u32),
     GuestFirewall(u32),
     Node(&'a str),
@@ -33,7 +33,7 @@ impl<'a> Object<'a> {
         let vmid = |name: &str| name.split('.').next()?.parse::<u32>().ok();
         match path.splitn(5, '/').collect::<Vec<_>>()[..] {
             ["" | "nodes" | "firewall"] | ["nodes", _] | ["nodes", _, "qemu-server" | "lxc"] => {
-                Self::Skeleton
+                Self::ParentDirectory
             }
             ["nodes", node, "qemu-server" | "lxc" | "openvz", name] => {
                 vmid(name).map_or(Self::Node(node), Self::GuestConfig)
@@ -48,61 +48,65 @@ impl<'a> Object<'a> {
     }
 }
 
-/// What it takes to know of an entry and its changes; `None` if every user may.
-pub(super) fn visibility(path: &str) -> Option<Need> {
+/// The condition for listing or watching an entry; `None` if it is visible to every user.
+pub(super) fn visibility(path: &str) -> Option<Condition> {
     Some(match Object::of(path) {
-        Object::Skeleton => return None,
-        Object::GuestConfig(vmid) | Object::GuestFirewall(vmid) => Need::on(guest_path(vmid), &[VmAudit]),
-        Object::Node(node) => Need::on(node_path(node), &[SysAudit]),
-        Object::Users => Need::on("/access", &[SysAudit]),
-        Object::Storages => Need::on("/storage", &[DatastoreAudit]),
-        Object::Ha | Object::Cluster => Need::on("/", &[SysAudit]),
+        Object::ParentDirectory => return None,
+        Object::GuestConfig(vmid) | Object::GuestFirewall(vmid) => {
+            Condition::on(guest_path(vmid), &[VmAudit])
+        }
+        Object::Node(node) => Condition::on(node_path(node), &[SysAudit]),
+        Object::Users => Condition::on("/access", &[SysAudit]),
+        Object::Storages => Condition::on("/storage", &[DatastoreAudit]),
+        Object::Ha | Object::Cluster => Condition::on("/", &[SysAudit]),
     })
 }
 
-pub(super) fn read(path: &str, needs: &mut Needs) {
-    needs.add(visibility(path).unwrap_or_else(|| Need::on("/", &[SysAudit])));
+pub(super) fn read(path: &str, required: &mut Requirements) {
+    required.add(visibility(path).unwrap_or_else(|| Condition::on("/", &[SysAudit])));
     // The file has the hash of `cipassword`, which GuestService masks.
     if let Object::GuestConfig(vmid) = Object::of(path) {
-        needs.add(Need::on(guest_path(vmid), &[VmConfigCloudinit]).or("/", &[SysAudit]));
+        required.add(Condition::on(guest_path(vmid), &[VmConfigCloudinit]).or("/", &[SysAudit]));
     }
 }
 
-pub(super) fn write(path: &str, needs: &mut Needs) {
-    needs.add(match Object::of(path) {
+pub(super) fn write(path: &str, required: &mut Requirements) {
+    required.add(match Object::of(path) {
         // Their content can name any privilege, storage or bridge.
-        Object::Users | Object::GuestConfig(_) => Need::Administrator,
-        Object::GuestFirewall(vmid) => Need::on(guest_path(vmid), &[VmConfigNetwork]),
-        Object::Node(node) => Need::on(node_path(node), &[SysModify]),
-        Object::Storages => Need::on("/storage", &[DatastoreAllocate]),
-        Object::Ha => Need::on("/", &[SysConsole]),
-        Object::Skeleton | Object::Cluster => Need::on("/", &[SysModify]),
+        Object::Users | Object::GuestConfig(_) => Condition::Administrator,
+        Object::GuestFirewall(vmid) => Condition::on(guest_path(vmid), &[VmConfigNetwork]),
+        Object::Node(node) => Condition::on(node_path(node), &[SysModify]),
+        Object::Storages => Condition::on("/storage", &[DatastoreAllocate]),
+        Object::Ha => Condition::on("/", &[SysConsole]),
+        Object::ParentDirectory | Object::Cluster => Condition::on("/", &[SysModify]),
     });
 }
 
-pub(super) fn put(path: &str, content: &[u8], needs: &mut Needs) {
-    write(path, needs);
-    needs.room();
+pub(super) fn put(path: &str, content: &[u8], required: &mut Requirements) {
+    write(path, required);
+    required.mark_store_growth();
     if matches!(Object::of(path), Object::GuestFirewall(_)) && content.len() > GUEST_FILE_MAX {
-        needs.add(Need::Override(format!("a guest's firewall file is limited to {GUEST_FILE_MAX} bytes")));
+        required.add(Condition::Override(format!(
+            "a guest's firewall file is limited to {GUEST_FILE_MAX} bytes"
+        )));
     }
 }
 
-pub(super) fn rename(from: &str, to: &str, needs: &mut Needs) {
-    write(from, needs);
-    write(to, needs);
+pub(super) fn rename(from: &str, to: &str, required: &mut Requirements) {
+    write(from, required);
+    write(to, required);
 }
 
-pub(super) fn transact(request: TransactRequest, needs: &mut Needs) {
+pub(super) fn transact(request: TransactRequest, required: &mut Requirements) {
     for operation in request.operations {
         match operation.operation {
-            Some(Operation::Put(file)) => put(&file.path, &file.content, needs),
-            Some(Operation::Mkdir(mkdir)) => write(&mkdir.path, needs),
-            Some(Operation::Delete(delete)) => write(&delete.path, needs),
-            Some(Operation::Rename(moved)) => rename(&moved.from, &moved.to, needs),
-            Some(Operation::Check(check)) => read(&check.path, needs),
+            Some(Operation::Put(file)) => put(&file.path, &file.content, required),
+            Some(Operation::Mkdir(mkdir)) => write(&mkdir.path, required),
+            Some(Operation::Delete(delete)) => write(&delete.path, required),
+            Some(Operation::Rename(moved)) => rename(&moved.from, &moved.to, required),
+            Some(Operation::Check(check)) => read(&check.path, required),
             // An operation of a later release.
-            None => needs.add(Need::Administrator),
+            None => required.add(Condition::Administrator),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The entries of lists and watches that a caller sees. Each function edits one response message, and returns whether to send it.
+//! Response filters for lists and watches. Each function edits one response message, and returns whether to send it.
 
 use quorate_formats::{
     access::{
@@ -20,7 +20,7 @@ use quorate_proto::{
 use super::{
     files,
     keys::BRIDGES,
-    needs::{Need, guest_path, node_path, pool_path, storage_path},
+    requirements::{Condition, guest_path, node_path, pool_path, storage_path},
     volumes::{self, USE_STORAGE},
 };
 use crate::auth::Caller;
@@ -37,7 +37,7 @@ impl Viewer {
     }
 
     /// Whether no filter would remove anything.
-    pub(super) fn sees_everything(&self) -> bool {
+    pub(super) fn is_unrestricted(&self) -> bool {
         self.permissions.everywhere().contains_all(Privileges::of(&[
             VmAudit,
             SysAudit,
@@ -51,7 +51,7 @@ impl Viewer {
     }
 
     fn storage(&self, storage: &str) -> bool {
-        Need::on(storage_path(storage), USE_STORAGE).is_met(&self.permissions)
+        Condition::on(storage_path(storage), USE_STORAGE).is_met(&self.permissions)
     }
 
     fn pool(&self, pool: &str) -> bool {
@@ -67,7 +67,7 @@ impl Viewer {
     }
 
     fn file(&self, path: &str) -> bool {
-        files::visibility(path).is_none_or(|need| need.is_met(&self.permissions))
+        files::visibility(path).is_none_or(|condition| condition.is_met(&self.permissions))
     }
 
     fn ha_resource(&self, sid: &str) -> bool {
@@ -92,9 +92,9 @@ pub(super) fn entries(response: &mut config::ListResponse, viewer: &Viewer) -> b
 /// A rename between a visible and a hidden path looks like a write or a deletion.
 pub(super) fn changes(response: &mut config::WatchResponse, viewer: &Viewer) -> bool {
     response.changes.retain_mut(|change| {
-        let sees_old = !change.old_path.is_empty() && viewer.file(&change.old_path);
+        let is_old_visible = !change.old_path.is_empty() && viewer.file(&change.old_path);
         let Some(entry) = &mut change.entry else { return true };
-        match (viewer.file(&entry.path), sees_old) {
+        match (viewer.file(&entry.path), is_old_visible) {
             (false, false) => return false,
             (false, true) => {
                 entry.path = std::mem::take(&mut change.old_path);
@@ -259,8 +259,8 @@ pub(super) fn resources(response: &mut usage::ListResourcesResponse, viewer: &Vi
     true
 }
 
-/// A message that is left empty serves as a heartbeat. What a change of permissions hides or reveals is settled by the snapshot
-/// that guestd sends after it.
+/// A message that is left empty serves as a heartbeat. After a change of permissions, guestd sends a snapshot that adds or
+/// removes the affected entries.
 pub(super) fn resource_changes(response: &mut usage::WatchResourcesResponse, viewer: &Viewer) -> bool {
     guest_resources(&mut response.guests, viewer);
     node_resources(&mut response.nodes, viewer);

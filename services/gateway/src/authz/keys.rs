@@ -1,4 +1,4 @@
-//! The needs of a guest's settings, by key. Which keys and values a user may set at all is up to guestd's allow-list.
+//! The privileges required for a guest's settings, by key. guestd's allow-list decides which keys and values a user may set at all.
 
 use quorate_formats::{
     access::Privilege::{
@@ -11,7 +11,7 @@ use quorate_formats::{
 use quorate_types::GuestKind;
 
 use super::{
-    needs::{Need, Needs, guest_path, pool_path, storage_path},
+    requirements::{Condition, Requirements, guest_path, pool_path, storage_path},
     tags, volumes,
 };
 
@@ -37,38 +37,43 @@ pub(super) struct Subject<'a> {
 
 impl Subject<'_> {
     /// Requires one of `privileges` on the guest.
-    pub(super) fn require(self, privileges: &'static [Privilege], needs: &mut Needs) {
-        let need = Need::on(guest_path(self.vmid), privileges);
-        needs.add(if self.pool.is_empty() { need } else { need.or(pool_path(self.pool), privileges) });
+    pub(super) fn require(self, privileges: &'static [Privilege], required: &mut Requirements) {
+        let condition = Condition::on(guest_path(self.vmid), privileges);
+        required.add(if self.pool.is_empty() {
+            condition
+        } else {
+            condition.or(pool_path(self.pool), privileges)
+        });
     }
 
-    /// Removing or replacing a key that has this value.
-    pub(super) fn change(self, key: &str, value: &str, needs: &mut Needs) {
-        self.require(privileges(self.kind, key, value), needs);
+    /// Requires the privileges to remove or replace a key that has this value.
+    pub(super) fn change(self, key: &str, value: &str, required: &mut Requirements) {
+        self.require(privileges(self.kind, key, value), required);
         if Slot::of(key).is_some() && is_cloud_init_drive(value) {
-            self.require(&[VmConfigCloudinit], needs);
+            self.require(&[VmConfigCloudinit], required);
         }
         if key == "template" {
-            self.require(&[VmAllocate], needs);
+            self.require(&[VmAllocate], required);
         }
-        needs.if_overriding(schema(self.kind).policy(key).needs_sys_modify || keys::gives_host_access(key));
+        required
+            .if_overriding(schema(self.kind).policy(key).needs_sys_modify || keys::gives_host_access(key));
     }
 
-    /// Setting a key to this value.
-    pub(super) fn set(self, key: &str, value: &str, needs: &mut Needs) {
-        self.change(key, value, needs);
+    /// Requires the privileges to set a key to this value.
+    pub(super) fn set(self, key: &str, value: &str, required: &mut Requirements) {
+        self.change(key, value, required);
         if key == tags::KEY {
             // With a pool, the caller may have no privilege on the guest that has this VMID now.
-            needs.tags(self.pool.is_empty().then_some(self.vmid), value);
+            required.tags(self.pool.is_empty().then_some(self.vmid), value);
         } else if key == CICUSTOM {
-            property::parts(value).for_each(|part| volumes::read(part.value, needs));
+            property::parts(value).for_each(|part| volumes::read(part.value, required));
         } else if network::number_of(key).is_some() {
-            nic(value, needs);
+            nic(value, required);
         } else if references::is_volume_key(key) {
             for part in property::parts(value) {
                 match part.key {
-                    None | Some("file" | "volume") => medium(self.vmid, part.value, needs),
-                    Some(import::OPTION) => volumes::read(part.value, needs),
+                    None | Some("file" | "volume") => medium(self.vmid, part.value, required),
+                    Some(import::OPTION) => volumes::read(part.value, required),
                     Some(_) => {}
                 }
             }
@@ -76,18 +81,18 @@ impl Subject<'_> {
     }
 }
 
-/// The volume of a drive or mount point. guestd rejects host paths and the volumes that other guests use.
-fn medium(vmid: u32, file: &str, needs: &mut Needs) {
+/// Requires access to the volume of a drive or mount point. guestd rejects host paths and the volumes that other guests use.
+fn medium(vmid: u32, file: &str, required: &mut Requirements) {
     match (file.parse::<VolumeId>(), volume::storage_of(file)) {
-        (Ok(volume), _) if volume.is_iso() => volumes::read(file, needs),
+        (Ok(volume), _) if volume.is_iso() => volumes::read(file, required),
         (Ok(volume), _) => match volume.owner().filter(|owner| owner.get() != vmid) {
             Some(owner) => {
-                needs.on(storage_path(volume.storage()), &[DatastoreAllocate]);
-                needs.guest(owner.get(), &[VmConfigDisk]);
+                required.on(storage_path(volume.storage()), &[DatastoreAllocate]);
+                required.guest(owner.get(), &[VmConfigDisk]);
             }
-            None => needs.on(storage_path(volume.storage()), volumes::USE_STORAGE),
+            None => required.on(storage_path(volume.storage()), volumes::USE_STORAGE),
         },
-        (Err(_), Some(storage)) => needs.space(storage),
+        (Err(_), Some(storage)) => required.allocate_space(storage),
         (Err(_), None) => {}
     }
 }
@@ -108,23 +113,23 @@ fn privileges(kind: GuestKind, key: &str, value: &str) -> &'static [Privilege] {
     if Slot::of(key).is_some() && is_cd_drive(value) {
         &[VmConfigCdrom]
     } else if references::is_volume_key(key) {
-        // Also a key that the table lacks, such as `scsi31`, keeps a volume.
+        // A key that is not in the schema, such as `scsi31`, can still reference a volume.
         &[VmConfigDisk]
     } else {
         schema(kind).policy(key).privileges
     }
 }
 
-/// Connecting a NIC to its bridge, or to one VLAN of it. Without a bridge it reaches what the node itself reaches.
-pub(super) fn nic(value: &str, needs: &mut Needs) {
-    let Some(bridge) = property::find(value, "bridge") else { return needs.on("/", &[SysAccessNetwork]) };
+/// Requires the privileges to connect a NIC to its bridge, or to one VLAN of it. A NIC without a bridge has the node's network access.
+pub(super) fn nic(value: &str, required: &mut Requirements) {
+    let Some(bridge) = property::find(value, "bridge") else { return required.on("/", &[SysAccessNetwork]) };
     let tag = property::find(value, "tag");
     let trunks = property::find(value, "trunks");
     if let Some(tag) = tag {
         let tag = tag.parse::<u16>().map_or_else(|_| tag.to_owned(), |tag| tag.to_string());
-        needs.on(format!("{BRIDGES}/{bridge}/{tag}"), &[SdnUse]);
+        required.on(format!("{BRIDGES}/{bridge}/{tag}"), &[SdnUse]);
     }
     if tag.is_none() || trunks.is_some() {
-        needs.on(format!("{BRIDGES}/{bridge}"), &[SdnUse]);
+        required.on(format!("{BRIDGES}/{bridge}"), &[SdnUse]);
     }
 }

@@ -5,22 +5,22 @@ use prost::{DecodeError, Message};
 use quorate_formats::access::Privilege;
 
 use super::{
-    Needs, Rule,
+    Requirements, Rule,
     filters::Viewer,
-    needs::{guest_path, node_path, storage_path},
+    requirements::{guest_path, node_path, storage_path},
 };
 use crate::{auth::Caller, error::Error};
 
-type Check = Box<dyn Fn(Bytes, &mut Needs) -> Result<(), DecodeError> + Send + Sync>;
+type Check = Box<dyn Fn(Bytes, &mut Requirements) -> Result<(), DecodeError> + Send + Sync>;
 type Filter = Box<dyn Fn(Bytes, &Viewer) -> Result<Option<Vec<u8>>, DecodeError> + Send + Sync>;
 
-/// What a method requires of its caller.
+/// The authorization policy of a method.
 pub struct Method {
     /// The kind of credentials.
     pub rule: Rule,
-    /// What a user or API token needs, in Markdown; empty if the rule admits none.
+    /// The privileges that a user or API token requires, in Markdown; empty if the rule admits none.
     pub requirement: String,
-    /// Whether a web session may call it with the rights of root, for the host's root password (`auth/elevation.rs`).
+    /// Whether a web session may call it as root by supplying the host's root password (`auth/elevation.rs`).
     pub takes_root_password: bool,
     reads_request: bool,
     check: Option<Check>,
@@ -29,14 +29,14 @@ pub struct Method {
 
 /// Any request whose first field is a VMID.
 #[derive(Clone, PartialEq, Message)]
-struct ForGuest {
+struct GuestRequest {
     #[prost(uint32, tag = "1")]
     vmid: u32,
 }
 
 /// Any request whose first field is a storage ID.
 #[derive(Clone, PartialEq, Message)]
-struct ForStorage {
+struct StorageRequest {
     #[prost(string, tag = "1")]
     storage: String,
 }
@@ -65,8 +65,8 @@ pub(super) fn open(rule: Rule, requirement: &str) -> Method {
 
 /// A method that needs one of `privileges` on `/`.
 pub(super) fn cluster(rule: Rule, privileges: &'static [Privilege]) -> Method {
-    let check: Check = Box::new(move |_, needs| {
-        needs.on("/", privileges);
+    let check: Check = Box::new(move |_, required| {
+        required.on("/", privileges);
         Ok(())
     });
     Method { check: Some(check), ..open(rule, &text(privileges, "`/`")) }
@@ -74,8 +74,8 @@ pub(super) fn cluster(rule: Rule, privileges: &'static [Privilege]) -> Method {
 
 /// A method that needs one of `privileges` on the node that serves it.
 pub(super) fn node(rule: Rule, privileges: &'static [Privilege]) -> Method {
-    let check: Check = Box::new(move |_, needs| {
-        needs.on(node_path(&needs.node), privileges);
+    let check: Check = Box::new(move |_, required| {
+        required.on(node_path(&required.node), privileges);
         Ok(())
     });
     Method { check: Some(check), ..open(rule, &text(privileges, "the node")) }
@@ -83,41 +83,42 @@ pub(super) fn node(rule: Rule, privileges: &'static [Privilege]) -> Method {
 
 /// A method that needs one of `privileges` on the guest in the first field of its request.
 pub(super) fn guest(rule: Rule, privileges: &'static [Privilege]) -> Method {
-    by(rule, &text(privileges, "the guest"), move |request: ForGuest, needs| {
-        needs.on(guest_path(request.vmid), privileges);
+    by_request(rule, &text(privileges, "the guest"), move |request: GuestRequest, required| {
+        required.on(guest_path(request.vmid), privileges);
     })
 }
 
 /// A method that needs one of `privileges` on the storage in the first field of its request.
 pub(super) fn storage(rule: Rule, privileges: &'static [Privilege]) -> Method {
-    by(rule, &text(privileges, "the storage"), move |request: ForStorage, needs| {
-        needs.on(storage_path(&request.storage), privileges);
+    by_request(rule, &text(privileges, "the storage"), move |request: StorageRequest, required| {
+        required.on(storage_path(&request.storage), privileges);
     })
 }
 
-/// A method whose needs follow from its request, or from the first message of its request stream.
-pub(super) fn by<M: Message + Default + 'static>(
+/// A method whose requirements depend on its request, or on the first message of its request stream.
+pub(super) fn by_request<M: Message + Default + 'static>(
     rule: Rule,
     requirement: &str,
-    add: impl Fn(M, &mut Needs) + Send + Sync + 'static,
+    add: impl Fn(M, &mut Requirements) + Send + Sync + 'static,
 ) -> Method {
-    let check: Check = Box::new(move |bytes, needs| M::decode(bytes).map(|request| add(request, needs)));
+    let check: Check =
+        Box::new(move |bytes, required| M::decode(bytes).map(|request| add(request, required)));
     Method { reads_request: true, check: Some(check), ..open(rule, requirement) }
 }
 
-/// A list or watch that is open to every user, and filtered; see [`Method::showing`].
+/// A list or watch that is open to every user, and filtered; see [`Method::with_filter`].
 pub(super) fn list<M: Message + Default + 'static>(shown: &str, keep: fn(&mut M, &Viewer) -> bool) -> Method {
-    only(Rule::Read).showing(shown, keep)
+    only(Rule::Read).with_filter(shown, keep)
 }
 
 impl Method {
-    /// Also admits a web session that gives the root password, whatever the rule. It still needs the method's privileges.
+    /// Also admits a web session that supplies the root password, whatever the rule. It still needs the method's privileges.
     pub(super) fn or_root_password(self) -> Self {
         Self { takes_root_password: true, ..self }
     }
 
     /// Filters each response message: `keep` removes what the caller may not see, and returns false to drop the message.
-    pub(super) fn showing<M: Message + Default + 'static>(
+    pub(super) fn with_filter<M: Message + Default + 'static>(
         mut self,
         shown: &str,
         keep: fn(&mut M, &Viewer) -> bool,
@@ -131,21 +132,26 @@ impl Method {
         self
     }
 
-    /// Whether [`Self::needs`] looks at the request.
+    /// Whether [`Self::requirements`] inspects the request.
     pub(crate) fn reads_request(&self) -> bool {
         self.reads_request
     }
 
-    /// The needs of a call to `node` with this first message.
+    /// The requirements of a call to `node` with this first message.
     ///
     /// # Errors
     /// INVALID_ARGUMENT if the message cannot be decoded.
-    pub(crate) fn needs(&self, request: Bytes, node: &str, caller: &Caller) -> Result<Needs, Error> {
-        let mut needs = Needs::new(node, caller);
+    pub(crate) fn requirements(
+        &self,
+        request: Bytes,
+        node: &str,
+        caller: &Caller,
+    ) -> Result<Requirements, Error> {
+        let mut required = Requirements::new(node, caller);
         if let Some(check) = &self.check {
-            check(request, &mut needs).map_err(|error| Error::UnreadableRequest(error.to_string()))?;
+            check(request, &mut required).map_err(|error| Error::UnreadableRequest(error.to_string()))?;
         }
-        Ok(needs)
+        Ok(required)
     }
 
     /// Whether responses have to pass [`Self::filter`].
@@ -153,13 +159,13 @@ impl Method {
         self.filter.is_some()
     }
 
-    /// A response message as `caller` sees it; `None` if it sees nothing of it.
+    /// Filters a response message for `caller`; `None` if the whole message is hidden.
     ///
     /// # Errors
     /// INTERNAL if the message cannot be decoded.
     pub(crate) fn filter(&self, message: Bytes, caller: &Caller) -> Result<Option<Bytes>, Error> {
         let viewer = Viewer::of(caller);
-        let Some(filter) = self.filter.as_ref().filter(|_| !viewer.sees_everything()) else {
+        let Some(filter) = self.filter.as_ref().filter(|_| !viewer.is_unrestricted()) else {
             return Ok(Some(message));
         };
         let kept = filter(message, &viewer);

@@ -1,4 +1,4 @@
-//! Authorization: what each method requires of its caller. A method without an entry is rejected.
+//! Authorization: the credentials and privileges that each method requires. A method without an entry is rejected.
 //!
 //! Every caller must have the kind of credentials in the method's [`Rule`]. A user or API token must also hold privileges on the
 //! ACL paths that the request names, and sees only those entries of a list that it may audit. The router applies all three, on the
@@ -8,18 +8,18 @@
 //! |---|---|
 //! | `table.rs`, `method.rs` | the requirement of every method |
 //! | `rule.rs` | kinds of credentials |
-//! | `needs.rs` | the privileges that one call needs |
-//! | `guests.rs`, `keys.rs`, `volumes.rs`, `files.rs` | the needs of guest operations, guest settings, volumes and config store paths |
+//! | `requirements.rs` | the privileges that one call requires |
+//! | `guests.rs`, `keys.rs`, `volumes.rs`, `files.rs` | the requirements of guest operations, guest settings, volumes and config store paths |
 //! | `tags.rs` | the tag policy |
-//! | `text_limits.rs` | the lengths of the strings in a request |
-//! | `filters.rs` | the entries of a response that a caller sees |
+//! | `text_limits.rs` | length limits for the strings in a request |
+//! | `filters.rs` | removal of the response entries that a caller may not see |
 
 mod files;
 mod filters;
 mod guests;
 mod keys;
 mod method;
-mod needs;
+mod requirements;
 mod rule;
 mod table;
 mod tags;
@@ -27,7 +27,7 @@ pub(crate) mod text_limits;
 mod volumes;
 
 pub use method::Method;
-pub(crate) use needs::Needs;
+pub(crate) use requirements::Requirements;
 pub use rule::Rule;
 pub use table::method;
 

@@ -1,4 +1,4 @@
-//! The kinds of credentials that a method accepts. Users and API tokens also need its privileges (`needs.rs`).
+//! The kinds of credentials that a method accepts. Users and API tokens also need its privileges (`requirements.rs`).
 
 use crate::{auth::Caller, error::Error};
 

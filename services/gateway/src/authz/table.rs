@@ -22,7 +22,7 @@ use super::{
     },
     files, filters,
     guests::{self, power},
-    method::{by, cluster, guest, list, node, only, open, storage},
+    method::{by_request, cluster, guest, list, node, only, open, storage},
     volumes::{self, USE_STORAGE},
 };
 
@@ -42,7 +42,7 @@ pub fn method(service: &str, method: &str) -> Option<&'static Method> {
     TABLE.get(service)?.get(method)
 }
 
-/// Methods that have the same requirement. `names` is separated by blanks.
+/// Methods that have the same requirement. `names` is separated by spaces.
 fn each(names: &'static str, method: impl Fn() -> Method) -> Methods {
     names.split_whitespace().map(|name| (name, method())).collect()
 }
@@ -135,20 +135,20 @@ fn notifications() -> Services {
         "quorate.cluster.v1.NotificationService",
         [
             each("ListNotificationEntries", || {
-                by(Read, LIST, |(): (), needs| needs.on(PATH, &[MappingAudit, MappingModify]))
+                by_request(Read, LIST, |(): (), required| required.on(PATH, &[MappingAudit, MappingModify]))
             }),
             each("TestNotificationTarget", || {
-                by(Manage, TEST, |(): (), needs| needs.on(PATH, &[MappingUse, MappingModify]))
+                by_request(Manage, TEST, |(): (), required| required.on(PATH, &[MappingUse, MappingModify]))
             }),
             each("DeleteNotificationEntry", || {
-                by(Manage, DELETE, |(): (), needs| needs.on(PATH, &[MappingModify]))
+                by_request(Manage, DELETE, |(): (), required| required.on(PATH, &[MappingModify]))
             }),
             each("CreateNotificationEntry UpdateNotificationEntry", || {
                 // Both requests start with the same fields.
-                by(Manage, EDIT, |request: clusterd::CreateNotificationEntryRequest, needs| {
-                    needs.on(PATH, &[MappingModify]);
+                by_request(Manage, EDIT, |request: clusterd::CreateNotificationEntryRequest, required| {
+                    required.on(PATH, &[MappingModify]);
                     if request.kind != "matcher" {
-                        needs.on("/", &[SysAccessNetwork, SysModify]);
+                        required.on("/", &[SysAccessNetwork, SysModify]);
                     }
                 })
             }),
@@ -168,9 +168,10 @@ fn audit_node() -> Method {
 /// The first field of both requests is `floating`.
 fn acme_certificate() -> Method {
     let requirement = "`Sys.Modify` on the node, or on `/` for the floating address";
-    by(Manage, requirement, |request: clusterd::RevokeAcmeCertificateRequest, needs| {
-        let path = if request.floating { "/".to_owned() } else { super::needs::node_path(&needs.node) };
-        needs.on(path, &[SysModify]);
+    by_request(Manage, requirement, |request: clusterd::RevokeAcmeCertificateRequest, required| {
+        let path =
+            if request.floating { "/".to_owned() } else { super::requirements::node_path(&required.node) };
+        required.on(path, &[SysModify]);
     })
 }
 
@@ -231,15 +232,17 @@ fn membership() -> Services {
             [
                 each("GetRollingUpdate", audit),
                 each("PlanRollingUpdate", || {
-                    by(Read, "`Sys.Audit` and `VM.Audit` on `/`", |(): (), needs| move_guests(false, needs))
+                    by_request(Read, "`Sys.Audit` and `VM.Audit` on `/`", |(): (), required| {
+                        move_guests(false, required)
+                    })
                 }),
                 each("StartRollingUpdate PauseRollingUpdate ResumeRollingUpdate CancelRollingUpdate", || {
                     const UPDATE: &str = "`Sys.Modify`, `Sys.PowerMgmt`, `Sys.Console`, `VM.Audit`, `VM.Migrate` and `VM.PowerMgmt` on `/`";
-                    by(Manage, UPDATE, |(): (), needs| {
-                        needs.on("/", &[SysModify]);
-                        needs.on("/", &[SysPowerMgmt]);
-                        needs.on("/", &[VmPowerMgmt]);
-                        move_guests(true, needs);
+                    by_request(Manage, UPDATE, |(): (), required| {
+                        required.on("/", &[SysModify]);
+                        required.on("/", &[SysPowerMgmt]);
+                        required.on("/", &[VmPowerMgmt]);
+                        move_guests(true, required);
                     })
                 }),
                 each("GetUpdateReadiness", || only(NodeCertificate)),
@@ -267,9 +270,9 @@ fn membership() -> Services {
             [
                 each("SetNodePower", || node(Manage, &[SysPowerMgmt])),
                 each("ShutDownCluster CancelClusterShutdown", || {
-                    by(Manage, "`Sys.PowerMgmt` and `VM.PowerMgmt` on `/`", |(): (), needs| {
-                        needs.on("/", &[SysPowerMgmt]);
-                        needs.on("/", &[VmPowerMgmt]);
+                    by_request(Manage, "`Sys.PowerMgmt` and `VM.PowerMgmt` on `/`", |(): (), required| {
+                        required.on("/", &[SysPowerMgmt]);
+                        required.on("/", &[VmPowerMgmt]);
                     })
                 }),
             ],
@@ -323,18 +326,22 @@ fn membership() -> Services {
                 each("GetStatus GetNetwork", audit_node),
                 each("Compile Simulate", audit),
                 each("Validate", || {
-                    by(Read, READ, |r: firewall::ValidateRequest, needs| files::read(&r.path, needs))
+                    by_request(Read, READ, |r: firewall::ValidateRequest, required| {
+                        files::read(&r.path, required)
+                    })
                 }),
                 each("GetRules", || {
-                    by(Read, READ, |r: firewall::GetRulesRequest, needs| files::read(&r.path, needs))
+                    by_request(Read, READ, |r: firewall::GetRulesRequest, required| {
+                        files::read(&r.path, required)
+                    })
                 }),
                 each("EditRules", || {
                     const EDIT: &str = "[write access](security.md#files) to the path";
-                    by(Manage, EDIT, |r: firewall::EditRulesRequest, needs| {
+                    by_request(Manage, EDIT, |r: firewall::EditRulesRequest, required| {
                         use firewall::edit::Operation::CreateSection;
-                        files::write(&r.path, needs);
+                        files::write(&r.path, required);
                         if r.edits.iter().any(|it| !it.fields.is_empty() || it.operation() == CreateSection) {
-                            needs.room();
+                            required.mark_store_growth();
                         }
                     })
                 }),
@@ -352,19 +359,41 @@ fn config_store() -> Services {
         service(
             "quorate.config.v1.ConfigService",
             [vec![
-                ("Get", by(Read, READ, |r: config::GetRequest, needs| files::read(&r.path, needs))),
+                (
+                    "Get",
+                    by_request(Read, READ, |r: config::GetRequest, required| files::read(&r.path, required)),
+                ),
                 (
                     "Put",
-                    by(Manage, WRITE, |r: config::PutRequest, needs| files::put(&r.path, &r.content, needs)),
+                    by_request(Manage, WRITE, |r: config::PutRequest, required| {
+                        files::put(&r.path, &r.content, required)
+                    }),
                 ),
-                ("Mkdir", by(Manage, WRITE, |r: config::MkdirRequest, needs| files::write(&r.path, needs))),
-                ("Delete", by(Manage, WRITE, |r: config::DeleteRequest, needs| files::write(&r.path, needs))),
-                ("Touch", by(Manage, WRITE, |r: config::TouchRequest, needs| files::write(&r.path, needs))),
+                (
+                    "Mkdir",
+                    by_request(Manage, WRITE, |r: config::MkdirRequest, required| {
+                        files::write(&r.path, required)
+                    }),
+                ),
+                (
+                    "Delete",
+                    by_request(Manage, WRITE, |r: config::DeleteRequest, required| {
+                        files::write(&r.path, required)
+                    }),
+                ),
+                (
+                    "Touch",
+                    by_request(Manage, WRITE, |r: config::TouchRequest, required| {
+                        files::write(&r.path, required)
+                    }),
+                ),
                 (
                     "Rename",
-                    by(Manage, WRITE, |r: config::RenameRequest, needs| files::rename(&r.from, &r.to, needs)),
+                    by_request(Manage, WRITE, |r: config::RenameRequest, required| {
+                        files::rename(&r.from, &r.to, required)
+                    }),
                 ),
-                ("Transact", by(Manage, WRITE, files::transact)),
+                ("Transact", by_request(Manage, WRITE, files::transact)),
                 ("List", list(VISIBLE, filters::entries)),
                 ("Watch", list(VISIBLE, filters::changes)),
                 ("GetStatus", audit()),
@@ -387,10 +416,14 @@ fn config_store() -> Services {
             "quorate.config.v1.HistoryService",
             [
                 each("ListVersions", || {
-                    by(Read, READ, |r: config::ListVersionsRequest, needs| files::read(&r.path, needs))
+                    by_request(Read, READ, |r: config::ListVersionsRequest, required| {
+                        files::read(&r.path, required)
+                    })
                 }),
                 each("GetVersion", || {
-                    by(Read, READ, |r: config::GetVersionRequest, needs| files::read(&r.path, needs))
+                    by_request(Read, READ, |r: config::GetVersionRequest, required| {
+                        files::read(&r.path, required)
+                    })
                 }),
                 each("ListConflicts", audit),
                 each("Backup GetConflict RestoreConflict DismissConflict", || only(Root)),
@@ -427,86 +460,92 @@ fn guest_services() -> Services {
                 vec![
                     ("List", list(GUESTS, filters::guests)),
                     ("Watch", list(GUESTS, filters::guest_event)),
-                    ("GetFeatures", by(Read, FEATURES, guests::features)),
-                    ("Create", by(Manage, CREATE, guests::create)),
-                    ("SetConfig", by(Manage, SET, guests::set_config)),
-                    ("ResizeDisk", by(Manage, DISK, guests::resize)),
+                    ("GetFeatures", by_request(Read, FEATURES, guests::features)),
+                    ("Create", by_request(Manage, CREATE, guests::create)),
+                    ("SetConfig", by_request(Manage, SET, guests::set_config)),
+                    ("ResizeDisk", by_request(Manage, DISK, guests::resize)),
                     (
                         "Start",
-                        by(Manage, POWER, |r: api::StartRequest, needs| {
-                            power(r.vmid, r.skip_lock || r.for_ha || !r.node_is_off.is_empty(), needs);
-                            guests::if_changing_ha(r.queue_for_ha, needs);
+                        by_request(Manage, POWER, |r: api::StartRequest, required| {
+                            power(r.vmid, r.skip_lock || r.for_ha || !r.node_is_off.is_empty(), required);
+                            guests::if_changing_ha(r.queue_for_ha, required);
                         }),
                     ),
                     (
                         "Shutdown",
-                        by(Manage, POWER, |r: api::ShutdownRequest, needs| {
-                            power(r.vmid, r.skip_lock || r.for_ha, needs);
-                            guests::if_changing_ha(r.queue_for_ha, needs);
+                        by_request(Manage, POWER, |r: api::ShutdownRequest, required| {
+                            power(r.vmid, r.skip_lock || r.for_ha, required);
+                            guests::if_changing_ha(r.queue_for_ha, required);
                         }),
                     ),
                     (
                         "Stop",
-                        by(Manage, POWER, |r: api::StopRequest, needs| {
-                            power(r.vmid, r.skip_lock || r.for_ha, needs);
-                            guests::if_changing_ha(r.queue_for_ha, needs);
+                        by_request(Manage, POWER, |r: api::StopRequest, required| {
+                            power(r.vmid, r.skip_lock || r.for_ha, required);
+                            guests::if_changing_ha(r.queue_for_ha, required);
                         }),
                     ),
                     (
                         "Reset",
-                        by(Manage, POWER, |r: api::ResetRequest, needs| power(r.vmid, r.skip_lock, needs)),
+                        by_request(Manage, POWER, |r: api::ResetRequest, required| {
+                            power(r.vmid, r.skip_lock, required)
+                        }),
                     ),
                     (
                         "SuspendGuest",
-                        by(Manage, POWER, |r: api::SuspendGuestRequest, needs| {
-                            power(r.vmid, r.skip_lock, needs)
+                        by_request(Manage, POWER, |r: api::SuspendGuestRequest, required| {
+                            power(r.vmid, r.skip_lock, required)
                         }),
                     ),
                     (
                         "ResumeGuest",
-                        by(Manage, POWER, |r: api::ResumeGuestRequest, needs| {
-                            power(r.vmid, r.skip_lock, needs)
+                        by_request(Manage, POWER, |r: api::ResumeGuestRequest, required| {
+                            power(r.vmid, r.skip_lock, required)
                         }),
                     ),
                     ("Reboot", guest(Manage, &[VmPowerMgmt])),
                     (
                         "StartAll",
-                        by(Manage, POWER_ALL, |r: api::StartAllRequest, needs| {
-                            guests::power_all(&r.vmids, needs)
+                        by_request(Manage, POWER_ALL, |r: api::StartAllRequest, required| {
+                            guests::power_all(&r.vmids, required)
                         }),
                     ),
                     (
                         "StopAll",
-                        by(Manage, POWER_ALL, |r: api::StopAllRequest, needs| {
-                            guests::power_all(&r.vmids, needs)
+                        by_request(Manage, POWER_ALL, |r: api::StopAllRequest, required| {
+                            guests::power_all(&r.vmids, required)
                         }),
                     ),
-                    ("Destroy", by(Manage, DESTROY, guests::destroy)),
+                    ("Destroy", by_request(Manage, DESTROY, guests::destroy)),
                     (
                         "Unlock",
-                        by(
+                        by_request(
                             Manage,
                             "`VM.Config.Options` on the guest; `Sys.Modify` on `/`",
-                            |r: api::UnlockRequest, needs| {
-                                needs.guest(r.vmid, &[VmConfigOptions]);
-                                needs.if_overriding(true);
+                            |r: api::UnlockRequest, required| {
+                                required.guest(r.vmid, &[VmConfigOptions]);
+                                required.if_overriding(true);
                             },
                         ),
                     ),
                     (
                         "SendKey",
-                        by(Manage, "`VM.Console` on the guest", |r: api::SendKeyRequest, needs| {
-                            needs.guest(r.vmid, &[VmConsole]);
-                            needs.if_overriding(r.skip_lock);
-                        }),
+                        by_request(
+                            Manage,
+                            "`VM.Console` on the guest",
+                            |r: api::SendKeyRequest, required| {
+                                required.guest(r.vmid, &[VmConsole]);
+                                required.if_overriding(r.skip_lock);
+                            },
+                        ),
                     ),
-                    ("CallAgent", by(Manage, AGENT, guests::call_agent)),
+                    ("CallAgent", by_request(Manage, AGENT, guests::call_agent)),
                     ("ConvertToTemplate", guest(Manage, &[VmAllocate])),
                     ("RollbackSnapshot", guest(Manage, &[VmSnapshot, VmSnapshotRollback])),
                     ("GetMobility", guest(Read, &[VmMigrate])),
                 ],
                 each("GetConfig GetStatus ListSnapshots ListCloudInitKeys", audit_guest),
-                each("CreateSnapshot", || by(Manage, "`VM.Snapshot` on the guest", guests::snapshot)),
+                each("CreateSnapshot", || by_request(Manage, "`VM.Snapshot` on the guest", guests::snapshot)),
                 each("DeleteSnapshot", || guest(Manage, &[VmSnapshot])),
                 // guestd hides the password by the name of the caller, which does not show that a session is read-only.
                 each("DumpCloudInit", || guest(Manage, &[VmAudit, VmConfigCloudinit])),
@@ -526,25 +565,25 @@ fn guest_services() -> Services {
         service(
             "quorate.guest.v1.BackupService",
             [vec![
-                ("Backup", by(Manage, BACKUP, guests::backup)),
-                ("Restore", by(Manage, RESTORE, guests::restore_vm)),
-                ("CloneGuest", by(Manage, CLONE, guests::clone_vm)),
+                ("Backup", by_request(Manage, BACKUP, guests::backup)),
+                ("Restore", by_request(Manage, RESTORE, guests::restore_vm)),
+                ("CloneGuest", by_request(Manage, CLONE, guests::clone_vm)),
                 ("ImportDisk", only(Root)),
-                ("MoveDisk", by(Manage, DISK, guests::move_disk)),
+                ("MoveDisk", by_request(Manage, DISK, guests::move_disk)),
                 ("CancelTask", guest(Manage, &[VmBackup, VmConfigDisk, VmAllocate])),
-                ("ListArchives", storage(Read, USE_STORAGE).showing(VOLUMES, filters::archives)),
+                ("ListArchives", storage(Read, USE_STORAGE).with_filter(VOLUMES, filters::archives)),
             ]],
         ),
         service(
             "quorate.guest.v1.ArchiveService",
             [
                 each("DumpGuest RestoreStream", || only(Root)),
-                each("GetArchiveConfig", || by(Manage, ARCHIVES, volumes::archive_config)),
+                each("GetArchiveConfig", || by_request(Manage, ARCHIVES, volumes::archive_config)),
                 each("PlanPrune", || {
-                    by(Read, "any `Datastore.*` privilege on the storage", volumes::plan_prune)
-                        .showing(VOLUMES, filters::marked_archives)
+                    by_request(Read, "any `Datastore.*` privilege on the storage", volumes::plan_prune)
+                        .with_filter(VOLUMES, filters::marked_archives)
                 }),
-                each("PruneArchives", || by(Manage, ARCHIVES, volumes::prune)),
+                each("PruneArchives", || by_request(Manage, ARCHIVES, volumes::prune)),
             ],
         ),
         service(
@@ -552,14 +591,14 @@ fn guest_services() -> Services {
             [
                 each("ListBackupJobs", audit),
                 each("SetBackupJob", || {
-                    by(
+                    by_request(
                         Manage,
                         "`Sys.Modify` on `/`; `Datastore.Allocate` on the storage",
                         guests::set_backup_job,
                     )
                 }),
                 each("DeleteBackupJob", || cluster(Manage, &[SysModify])),
-                each("RunBackupJob", || by(Manage, BACKUP, guests::run_backup_job)),
+                each("RunBackupJob", || by_request(Manage, BACKUP, guests::run_backup_job)),
             ],
         ),
         service(
@@ -596,8 +635,8 @@ fn guest_services() -> Services {
                 ("ListFileSystems", only(Root)),
                 ("TrimFileSystems", only(Root)),
                 ("CheckFileSystem", only(Root)),
-                ("RestoreContainer", by(Manage, RESTORE, guests::restore_container)),
-                ("CloneContainer", by(Manage, CLONE, guests::clone_container)),
+                ("RestoreContainer", by_request(Manage, RESTORE, guests::restore_container)),
+                ("CloneContainer", by_request(Manage, CLONE, guests::clone_container)),
                 ("ListTemplates", storage(Read, USE_STORAGE)),
                 ("ListInterfaces", audit_guest()),
             ]],
@@ -619,10 +658,10 @@ fn guest_services() -> Services {
                 each("SetDns SetHosts", || only(Root)),
                 each("ReadFirewallLog", || {
                     const LOG: &str = "`VM.Console` on the guest; without one, `Sys.Syslog` on the node";
-                    by(Read, LOG, |r: quorate_proto::system::v1::ReadFirewallLogRequest, needs| {
+                    by_request(Read, LOG, |r: quorate_proto::system::v1::ReadFirewallLogRequest, required| {
                         match r.vmid {
-                            0 => needs.on(format!("/nodes/{}", needs.node), &[SysSyslog]),
-                            vmid => needs.guest(vmid, &[VmConsole]),
+                            0 => required.on(format!("/nodes/{}", required.node), &[SysSyslog]),
+                            vmid => required.guest(vmid, &[VmConsole]),
                         }
                     })
                 }),
@@ -630,13 +669,13 @@ fn guest_services() -> Services {
                 each("ListPackageUpdates", || node(Read, &[SysAudit, SysModify])),
                 each("GetReport", || {
                     const REPORT: &str = "`Sys.Audit` and `Sys.Syslog` on `/` and on the node; `VM.Audit` on `/vms`; `Datastore.Audit` on `/storage`";
-                    by(Read, REPORT, |(): (), needs| {
-                        for path in ["/".to_owned(), format!("/nodes/{}", needs.node)] {
-                            needs.on(path.clone(), &[SysAudit]);
-                            needs.on(path, &[SysSyslog]);
+                    by_request(Read, REPORT, |(): (), required| {
+                        for path in ["/".to_owned(), format!("/nodes/{}", required.node)] {
+                            required.on(path.clone(), &[SysAudit]);
+                            required.on(path, &[SysSyslog]);
                         }
-                        needs.on("/vms", &[VmAudit]);
-                        needs.on("/storage", &[DatastoreAudit]);
+                        required.on("/vms", &[VmAudit]);
+                        required.on("/storage", &[DatastoreAudit]);
                     })
                 }),
             ],
@@ -669,22 +708,25 @@ fn storages() -> Services {
     const UPLOAD: &str =
         "`Datastore.AllocateTemplate` on the storage; for a snippet also `Datastore.Allocate`";
     const DOWNLOAD: &str = "`Datastore.AllocateTemplate` on the storage; `Sys.AccessNetwork` on the node";
-    let define =
-        |rule| by(rule, "`Datastore.Allocate` on `/storage`", |(), needs| files::write(STORAGE_CFG, needs));
+    let define = |rule| {
+        by_request(rule, "`Datastore.Allocate` on `/storage`", |(), required| {
+            files::write(STORAGE_CFG, required)
+        })
+    };
     vec![
         service(
             "quorate.guest.v1.StorageService",
             [
                 vec![
                     ("ListStorages", list(STORAGES, filters::storages)),
-                    ("ListVolumes", storage(Read, USE_STORAGE).showing(VOLUMES, filters::volumes)),
+                    ("ListVolumes", storage(Read, USE_STORAGE).with_filter(VOLUMES, filters::volumes)),
                     (
                         "GetVolume",
-                        by(Read, VOLUME, |r: api::GetVolumeRequest, needs| {
-                            volumes::inspect(&r.volume_id, needs)
+                        by_request(Read, VOLUME, |r: api::GetVolumeRequest, required| {
+                            volumes::inspect(&r.volume_id, required)
                         }),
                     ),
-                    ("AllocateVolume", by(Manage, ALLOCATE, volumes::allocate)),
+                    ("AllocateVolume", by_request(Manage, ALLOCATE, volumes::allocate)),
                 ],
                 each("FreeVolume ReadVolume WriteVolume", || only(Local)),
             ],
@@ -711,37 +753,37 @@ fn storages() -> Services {
         service(
             "quorate.guest.v1.ContentService",
             [vec![
-                ("ListContent", storage(Read, USE_STORAGE).showing(VOLUMES, filters::contents)),
+                ("ListContent", storage(Read, USE_STORAGE).with_filter(VOLUMES, filters::contents)),
                 (
                     "GetContent",
-                    by(Read, VOLUME, |r: api::GetContentRequest, needs| {
-                        volumes::inspect(&r.volume_id, needs)
+                    by_request(Read, VOLUME, |r: api::GetContentRequest, required| {
+                        volumes::inspect(&r.volume_id, required)
                     }),
                 ),
-                ("UploadContent", by(Manage, UPLOAD, volumes::upload).or_root_password()),
+                ("UploadContent", by_request(Manage, UPLOAD, volumes::upload).or_root_password()),
                 // The node reaches networks that the caller may not.
-                ("DownloadContent", by(Manage, DOWNLOAD, volumes::download).or_root_password()),
+                ("DownloadContent", by_request(Manage, DOWNLOAD, volumes::download).or_root_password()),
                 (
                     "UpdateContent",
-                    by(Manage, VOLUME, |r: api::UpdateContentRequest, needs| {
-                        volumes::archive(&r.volume_id, needs)
+                    by_request(Manage, VOLUME, |r: api::UpdateContentRequest, required| {
+                        volumes::archive(&r.volume_id, required)
                     }),
                 ),
                 ("QueryUrl", node(Manage, &[SysAccessNetwork])),
-                ("DeleteContent", by(Manage, VOLUME, volumes::delete).or_root_password()),
+                ("DeleteContent", by_request(Manage, VOLUME, volumes::delete).or_root_password()),
             ]],
         ),
     ]
 }
 
-/// What maintenance and rebalancing need, to change something or only to plan.
-fn move_guests(changes: bool, needs: &mut super::Needs) {
-    needs.on("/", &[VmAudit]);
+/// Requires the privileges for maintenance and rebalancing; `changes` is false for a dry run.
+fn move_guests(changes: bool, required: &mut super::Requirements) {
+    required.on("/", &[VmAudit]);
     if changes {
-        needs.on("/", &[SysConsole]);
-        needs.on("/", &[VmMigrate]);
+        required.on("/", &[SysConsole]);
+        required.on("/", &[VmMigrate]);
     } else {
-        needs.on("/", &[SysAudit]);
+        required.on("/", &[SysAudit]);
     }
 }
 
@@ -756,12 +798,12 @@ fn placement() -> Services {
         service(
             "quorate.migration.v1.MigrationService",
             [vec![
-                ("Migrate", by(Manage, MIGRATE, guests::migrate)),
+                ("Migrate", by_request(Manage, MIGRATE, guests::migrate)),
                 // A check has the target probe its storages, and may allocate a missing cloud-init volume.
                 (
                     "Check",
-                    by(Manage, MIGRATE, |r: migration::CheckRequest, needs| {
-                        guests::migrate(r.migrate.unwrap_or_default(), needs);
+                    by_request(Manage, MIGRATE, |r: migration::CheckRequest, required| {
+                        guests::migrate(r.migrate.unwrap_or_default(), required);
                     }),
                 ),
                 ("Cancel", guest(Manage, &[VmMigrate])),
@@ -778,13 +820,13 @@ fn placement() -> Services {
             [
                 // A plan runs the migration checks.
                 each("PlanEvacuation", || {
-                    by(Manage, EVACUATE, |r: clusterd::PlanEvacuationRequest, needs| {
-                        guests::evacuate(r.options, needs)
+                    by_request(Manage, EVACUATE, |r: clusterd::PlanEvacuationRequest, required| {
+                        guests::evacuate(r.options, required)
                     })
                 }),
                 each("EvacuateNode", || {
-                    by(Manage, EVACUATE, |r: clusterd::EvacuateNodeRequest, needs| {
-                        guests::evacuate(r.options, needs)
+                    by_request(Manage, EVACUATE, |r: clusterd::EvacuateNodeRequest, required| {
+                        guests::evacuate(r.options, required)
                     })
                 }),
             ],
@@ -793,20 +835,20 @@ fn placement() -> Services {
             "quorate.ha.v1.PlacementService",
             [
                 each("ExplainGuest CheckStart", || {
-                    by(
+                    by_request(
                         Read,
                         "`Sys.Audit` on `/`; `VM.Audit` on the guest",
-                        |r: quorate_proto::ha::v1::CheckStartRequest, needs| {
+                        |r: quorate_proto::ha::v1::CheckStartRequest, required| {
                             // Both requests begin with the VMID.
-                            needs.on("/", &[SysAudit]);
-                            needs.guest(r.vmid, &[VmAudit]);
+                            required.on("/", &[SysAudit]);
+                            required.guest(r.vmid, &[VmAudit]);
                         },
                     )
                 }),
                 each("PlanDrain GetCapacity", || {
-                    by(Read, "`Sys.Audit` and `VM.Audit` on `/`", |(): (), needs| {
-                        needs.on("/", &[SysAudit]);
-                        needs.on("/", &[VmAudit]);
+                    by_request(Read, "`Sys.Audit` and `VM.Audit` on `/`", |(): (), required| {
+                        required.on("/", &[SysAudit]);
+                        required.on("/", &[VmAudit]);
                     })
                 }),
             ],
@@ -816,31 +858,42 @@ fn placement() -> Services {
             "quorate.ha.v1.MaintenanceService",
             [
                 each("GetMaintenanceStatus", || {
-                    by(Read, "`Sys.Audit` and `VM.Audit` on `/`", |(): (), needs| {
-                        needs.on("/", &[SysAudit]);
-                        needs.on("/", &[VmAudit]);
+                    by_request(Read, "`Sys.Audit` and `VM.Audit` on `/`", |(): (), required| {
+                        required.on("/", &[SysAudit]);
+                        required.on("/", &[VmAudit]);
                     })
                 }),
                 each("DisableMaintenance CancelRebalance", || {
-                    by(Manage, MOVE, |(): (), needs| move_guests(true, needs))
+                    by_request(Manage, MOVE, |(): (), required| move_guests(true, required))
                 }),
                 each("EnableMaintenance", || {
-                    by(Manage, MOVE_OR_PLAN, |r: quorate_proto::ha::v1::EnableMaintenanceRequest, needs| {
-                        move_guests(!r.dry_run, needs);
-                        if !r.dry_run {
-                            if r.unplaced() == quorate_proto::ha::v1::UnplacedPolicy::Shutdown {
-                                needs.guests_of(r.node.clone(), &[], &[VmPowerMgmt]);
+                    by_request(
+                        Manage,
+                        MOVE_OR_PLAN,
+                        |r: quorate_proto::ha::v1::EnableMaintenanceRequest, required| {
+                            move_guests(!r.dry_run, required);
+                            if !r.dry_run {
+                                if r.unplaced() == quorate_proto::ha::v1::UnplacedPolicy::Shutdown {
+                                    required.node_guests(r.node.clone(), &[], &[VmPowerMgmt]);
+                                }
+                                required.node_guests(r.node, &[], &[VmMigrate]);
                             }
-                            needs.guests_of(r.node, &[], &[VmMigrate]);
-                        }
-                    })
+                        },
+                    )
                 }),
                 each("Rebalance", || {
-                    by(Manage, MOVE_OR_PLAN, |r: quorate_proto::ha::v1::RebalanceRequest, needs| {
-                        move_guests(r.apply, needs);
-                        // had rejects more than 100.
-                        r.moves.iter().take(100).for_each(|given| needs.guest(given.vmid, &[VmMigrate]));
-                    })
+                    by_request(
+                        Manage,
+                        MOVE_OR_PLAN,
+                        |r: quorate_proto::ha::v1::RebalanceRequest, required| {
+                            move_guests(r.apply, required);
+                            // had rejects more than 100.
+                            r.moves
+                                .iter()
+                                .take(100)
+                                .for_each(|given| required.guest(given.vmid, &[VmMigrate]));
+                        },
+                    )
                 }),
             ],
         ),
@@ -855,7 +908,7 @@ fn placement() -> Services {
                 }),
                 each("Command", || {
                     cluster(Manage, &[SysConsole])
-                        .showing("the unplaced guests with `VM.Audit`", filters::ha_command)
+                        .with_filter("the unplaced guests with `VM.Audit`", filters::ha_command)
                 }),
             ],
         ),

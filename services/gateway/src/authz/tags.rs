@@ -1,4 +1,4 @@
-//! The needs of a change to a guest's tags, by the policy in `datacenter.cfg`.
+//! The privileges required to change a guest's tags, according to the policy in `datacenter.cfg`.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +15,10 @@ use quorate_formats::{
 };
 use quorate_types::{GuestKind, Vmid};
 
-use super::needs::{Need, guest_path};
+use super::requirements::{Condition, guest_path};
 use crate::error::Error;
 
-/// The key.
+/// The guest config key that holds the tags.
 pub(super) const KEY: &str = "tags";
 
 /// The permissions required to replace the list `old` with `new`, besides the privilege of the key.
@@ -27,7 +27,7 @@ pub(super) async fn change(
     permissions: &Permissions,
     old: &str,
     new: &str,
-) -> Result<Option<Need>, Error> {
+) -> Result<Option<Condition>, Error> {
     let Some(file) = store.get(paths::DATACENTER_CFG).await? else { return Ok(None) };
     let policy = Policy::of(&DatacenterConfig::parse(&file.text()));
     let mut restricted = &normalized(old) ^ &normalized(new);
@@ -38,10 +38,10 @@ pub(super) async fn change(
     }
     Ok(restricted
         .first()
-        .map(|tag| Need::Override(format!("datacenter.cfg restricts the tag '{}'", excerpt(tag)))))
+        .map(|tag| Condition::Override(format!("datacenter.cfg restricts the tag '{}'", excerpt(tag)))))
 }
 
-/// The tags of the guests that the caller sees.
+/// The tags of the guests that the caller may audit.
 async fn in_use(store: &ConfigStore, permissions: &Permissions) -> Result<BTreeSet<String>, Error> {
     let mut used = BTreeSet::new();
     for guest in store.guests().await? {

@@ -1,4 +1,4 @@
-//! The table against the descriptors, the generated reference, and the needs of particular requests.
+//! Checks the table against the descriptors, the generated reference, and the requirements of particular requests.
 
 use std::{fmt::Write as _, fs, path::Path};
 
@@ -146,13 +146,13 @@ fn entry(name: &str) -> &'static super::Method {
     method(service, name).unwrap()
 }
 
-/// Judges requests of the user who is limited to the pool `dev`.
-struct Judge {
+/// Authorizes requests of the user who is limited to the pool `dev`.
+struct Checker {
     store: ConfigStore,
     _running: (tokio_util::sync::DropGuard, tempfile::TempDir),
 }
 
-impl Judge {
+impl Checker {
     fn new() -> Self {
         let (directory, store) = (tempfile::tempdir().unwrap(), FakeStore::default());
         let root = Root::new(directory.path());
@@ -176,9 +176,9 @@ impl Judge {
     /// Asserts which path and privilege the rejection names; `expected` is empty if the call is allowed.
     async fn expect(&self, name: &str, request: impl Message + std::fmt::Debug, expected: &str) {
         let caller = pool_user();
-        let mut needs = entry(name).needs(request.encode_to_vec().into(), "n1", &caller).unwrap();
-        needs.look_up(&self.store).await.unwrap();
-        let verdict = match needs.check(&caller, name) {
+        let mut required = entry(name).requirements(request.encode_to_vec().into(), "n1", &caller).unwrap();
+        required.look_up(&self.store).await.unwrap();
+        let outcome = match required.check(&caller, name) {
             Ok(()) => String::new(),
             Err(Error::PrivilegeMissing { path, privilege, .. }) => {
                 format!("{path} {}", privilege.split('|').next().unwrap())
@@ -186,11 +186,11 @@ impl Judge {
             Err(Error::Context { operation, .. }) => operation,
             Err(other) => panic!("{other}"),
         };
-        assert_eq!(verdict, expected, "{name} {request:?}");
+        assert_eq!(outcome, expected, "{name} {request:?}");
     }
 }
 
-/// `KEY:VALUE`, separated by blanks.
+/// `KEY:VALUE`, separated by spaces.
 fn entries(text: &str) -> Vec<api::ConfigEntry> {
     let pairs = text.split_whitespace().map(|entry| entry.split_once(':').unwrap());
     pairs.map(|(key, value)| api::ConfigEntry { key: key.into(), value: value.into() }).collect()
@@ -198,7 +198,7 @@ fn entries(text: &str) -> Vec<api::ConfigEntry> {
 
 #[tokio::test]
 async fn a_new_guest_takes_its_privileges_from_its_pool() {
-    let judge = Judge::new();
+    let checker = Checker::new();
     for (pool, settings, expected) in [
         (
             "dev",
@@ -227,7 +227,7 @@ async fn a_new_guest_takes_its_privileges_from_its_pool() {
     ] {
         let (pool, entries) = (pool.into(), entries(settings));
         let request = api::CreateRequest { vmid: 101, pool, entries, start: true, ..Default::default() };
-        judge.expect("GuestService/Create", request, expected).await;
+        checker.expect("GuestService/Create", request, expected).await;
     }
     for (template, settings, expected) in [
         ("dev:vztmpl/a.tar.gz", "rootfs:dev:1", ""),
@@ -248,13 +248,13 @@ async fn a_new_guest_takes_its_privileges_from_its_pool() {
             entries: entries(settings),
             ..Default::default()
         };
-        judge.expect("GuestService/Create", request, expected).await;
+        checker.expect("GuestService/Create", request, expected).await;
     }
 }
 
 #[tokio::test]
 async fn a_change_needs_the_privilege_of_each_key_and_of_what_it_replaces() {
-    let judge = Judge::new();
+    let checker = Checker::new();
     for (vmid, settings, deleted, expected) in [
         (100, "memory:512 name:a ciuser:b", "scsi0", ""),
         (200, "name:a", "", "/vms/200 VM.Config.Options"),
@@ -279,17 +279,17 @@ async fn a_change_needs_the_privilege_of_each_key_and_of_what_it_replaces() {
         let delete = deleted.split_whitespace().map(str::to_owned).collect();
         let request =
             api::SetConfigRequest { vmid, entries: entries(settings), delete, ..Default::default() };
-        judge.expect("GuestService/SetConfig", request, expected).await;
+        checker.expect("GuestService/SetConfig", request, expected).await;
     }
     for (vmid, expected) in [(100, ""), (102, "/storage/prod Datastore.AllocateSpace")] {
         let request = api::ResizeDiskRequest { vmid, disk: "scsi0".into(), ..Default::default() };
-        judge.expect("GuestService/ResizeDisk", request, expected).await;
+        checker.expect("GuestService/ResizeDisk", request, expected).await;
     }
 }
 
 #[tokio::test]
 async fn clones_backups_and_restores_stay_inside_the_pool() {
-    let judge = Judge::new();
+    let checker = Checker::new();
     for (vmid, pool, storage, expected) in [
         (100, "dev", "", ""),
         (100, "", "", "/vms/101 VM.Allocate"),
@@ -300,7 +300,7 @@ async fn clones_backups_and_restores_stay_inside_the_pool() {
     ] {
         let (pool, storage) = (pool.into(), storage.into());
         let request = api::CloneGuestRequest { vmid, new_vmid: 101, pool, storage, ..Default::default() };
-        judge.expect("BackupService/CloneGuest", request, expected).await;
+        checker.expect("BackupService/CloneGuest", request, expected).await;
     }
     for (vmid, owner, pool, force, expected) in [
         (101, 100, "dev", false, ""),
@@ -315,7 +315,7 @@ async fn clones_backups_and_restores_stay_inside_the_pool() {
         let archive = format!("dev:backup/vzdump-qemu-{owner}-2026_01_01-00_00_00.vma");
         let (pool, storage) = (pool.into(), "dev".into());
         let request = api::RestoreRequest { vmid, archive, pool, force, storage, ..Default::default() };
-        judge.expect("BackupService/Restore", request, expected).await;
+        checker.expect("BackupService/Restore", request, expected).await;
     }
     for (vmids, pool, prune, expected) in [
         (vec![100, 300], "", "", ""),
@@ -333,13 +333,13 @@ async fn clones_backups_and_restores_stay_inside_the_pool() {
             options: Some(options),
             ..Default::default()
         };
-        judge.expect("BackupJobService/RunBackupJob", request, expected).await;
+        checker.expect("BackupJobService/RunBackupJob", request, expected).await;
     }
 }
 
 #[tokio::test]
-async fn a_field_that_stands_for_a_call_needs_its_privileges() {
-    let judge = Judge::new();
+async fn a_field_that_implies_another_call_requires_its_privileges() {
+    let checker = Checker::new();
     let none = api::GuestSetup::default;
     let grow = api::GuestSetup { min_disk_mib: [("scsi0".into(), 8)].into(), ..none() };
     let create = |vmid, setup| api::CreateRequest { vmid, setup: Some(setup), ..Default::default() };
@@ -352,16 +352,16 @@ async fn a_field_that_stands_for_a_call_needs_its_privileges() {
         (102, api::GuestSetup { entries: entries("cores:2"), start: true, ..grow.clone() }, ""),
         (102, api::GuestSetup { ha: true, ..none() }, "/ Sys.Console"),
     ] {
-        judge.expect("GuestService/Create", create(vmid, setup.clone()), expected).await;
+        checker.expect("GuestService/Create", create(vmid, setup.clone()), expected).await;
         let request = api::CloneGuestRequest { new_vmid: vmid, setup: Some(setup), ..clone.clone() };
-        judge.expect("BackupService/CloneGuest", request, expected).await;
+        checker.expect("BackupService/CloneGuest", request, expected).await;
     }
     for (setup, expected) in [(none(), ""), (grow, "/storage/audited Datastore.AllocateSpace")] {
         let request =
             api::CreateRequest { entries: entries("scsi0:audited:vm-102-disk-0"), ..create(102, setup) };
-        judge.expect("GuestService/Create", request, expected).await;
+        checker.expect("GuestService/Create", request, expected).await;
     }
-    judge
+    checker
         .expect(
             "BackupService/CloneGuest",
             api::CloneGuestRequest { migrate: true, ..clone },
@@ -370,32 +370,32 @@ async fn a_field_that_stands_for_a_call_needs_its_privileges() {
         .await;
     let (vmid, queue_for_ha, missing) = (100, true, "/ Sys.Console");
     let request = api::StartRequest { vmid, queue_for_ha, ..Default::default() };
-    judge.expect("GuestService/Start", request, missing).await;
+    checker.expect("GuestService/Start", request, missing).await;
     let request = api::ShutdownRequest { vmid, queue_for_ha, ..Default::default() };
-    judge.expect("GuestService/Shutdown", request, missing).await;
+    checker.expect("GuestService/Shutdown", request, missing).await;
     let request = api::StopRequest { vmid, queue_for_ha, ..Default::default() };
-    judge.expect("GuestService/Stop", request, missing).await;
+    checker.expect("GuestService/Stop", request, missing).await;
     let request = migration::MigrateRequest { vmid, queue_for_ha, ..Default::default() };
-    judge.expect("MigrationService/Migrate", request, missing).await;
+    checker.expect("MigrationService/Migrate", request, missing).await;
 }
 
 #[tokio::test]
 async fn overrides_agent_commands_and_files_have_their_own_privileges() {
-    let judge = Judge::new();
+    let checker = Checker::new();
     let start = api::StartRequest { vmid: 100, ..Default::default() };
-    judge.expect("GuestService/Start", start.clone(), "").await;
-    judge
+    checker.expect("GuestService/Start", start.clone(), "").await;
+    checker
         .expect("GuestService/Start", api::StartRequest { skip_lock: true, ..start.clone() }, "/ Sys.Modify")
         .await;
-    judge.expect("GuestService/Start", api::StartRequest { for_ha: true, ..start }, "/ Sys.Modify").await;
+    checker.expect("GuestService/Start", api::StartRequest { for_ha: true, ..start }, "/ Sys.Modify").await;
     let migrate =
         migration::MigrateRequest { vmid: 100, target_storage: "prod".into(), ..Default::default() };
-    judge.expect("MigrationService/Migrate", migrate, "/storage/prod Datastore.AllocateSpace").await;
+    checker.expect("MigrationService/Migrate", migrate, "/storage/prod Datastore.AllocateSpace").await;
     for (command, expected) in
         [("guest-ping", ""), ("fstrim", ""), ("guest-exec", "/vms/300 VM.GuestAgent.Unrestricted")]
     {
         let request = api::CallAgentRequest { vmid: 300, command: command.into(), arguments: String::new() };
-        judge.expect("GuestService/CallAgent", request, expected).await;
+        checker.expect("GuestService/CallAgent", request, expected).await;
     }
     for (path, read, write) in [
         ("nodes/n1/qemu-server/100.conf", "", "/ Administrator"),
@@ -408,10 +408,10 @@ async fn overrides_agent_commands_and_files_have_their_own_privileges() {
         ("storage.cfg", "/storage Datastore.Audit", "/storage Datastore.Allocate"),
         ("ha/resources.cfg", "/ Sys.Audit", "/ Sys.Console"),
     ] {
-        judge
+        checker
             .expect("ConfigService/Get", config::GetRequest { path: path.into(), linearizable: false }, read)
             .await;
-        judge
+        checker
             .expect(
                 "ConfigService/Put",
                 config::PutRequest { path: path.into(), ..Default::default() },
@@ -421,7 +421,7 @@ async fn overrides_agent_commands_and_files_have_their_own_privileges() {
         let delete = config::transact_operation::Delete { path: path.into(), expected_version: None };
         let operation = Some(config::transact_operation::Operation::Delete(delete));
         let operations = vec![config::TransactOperation { operation }];
-        judge
+        checker
             .expect(
                 "ConfigService/Transact",
                 config::TransactRequest { operations, ..Default::default() },
@@ -433,7 +433,7 @@ async fn overrides_agent_commands_and_files_have_their_own_privileges() {
 
 #[tokio::test]
 async fn a_vmid_alone_gives_no_access_to_volumes() {
-    let judge = Judge::new();
+    let checker = Checker::new();
     for (settings, expected) in [
         ("scsi1:dev:vm-102-pvc", "/storage/dev Datastore.Allocate"),
         ("scsi1:own:vm-102-pvc", ""),
@@ -442,11 +442,11 @@ async fn a_vmid_alone_gives_no_access_to_volumes() {
         ("cicustom:user=own:snippets/a.yml,meta=dev:snippets/b.yml", "/storage/dev Datastore.Allocate"),
     ] {
         let request = api::SetConfigRequest { vmid: 100, entries: entries(settings), ..Default::default() };
-        judge.expect("GuestService/SetConfig", request, expected).await;
+        checker.expect("GuestService/SetConfig", request, expected).await;
     }
     for (vmid, expected) in [(100, ""), (200, "/vms/200 VM.Config.Disk")] {
         let request = api::AllocateVolumeRequest { vmid, storage: "dev".into(), ..Default::default() };
-        judge.expect("StorageService/AllocateVolume", request, expected).await;
+        checker.expect("StorageService/AllocateVolume", request, expected).await;
     }
 }
 
@@ -456,9 +456,12 @@ fn editing_a_backup_job_needs_its_storage_even_if_the_request_does_not_name_it()
     let caller = user(AccessControl::parse(file).permissions("al@pve"));
     for (settings, is_allowed) in [("storage:dev", true), ("storage:prod", false), ("all:1", false)] {
         let request = api::SetBackupJobRequest { entries: entries(settings), ..Default::default() };
-        let needs =
-            entry("BackupJobService/SetBackupJob").needs(request.encode_to_vec().into(), "n1", &caller);
-        assert_eq!(needs.unwrap().check(&caller, "SetBackupJob").is_ok(), is_allowed, "{settings}");
+        let required = entry("BackupJobService/SetBackupJob").requirements(
+            request.encode_to_vec().into(),
+            "n1",
+            &caller,
+        );
+        assert_eq!(required.unwrap().check(&caller, "SetBackupJob").is_ok(), is_allowed, "{settings}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The limits on the strings in a user's request. They follow from the descriptors, so a new field is limited from the start.
+//! The limits on the strings in a user's request. They are derived from the descriptors, so they also apply to new fields.
 //!
 //! A daemon may have a lower limit for a field. `bytes` fields carry files and streams, which have limits of their own.
 
@@ -13,11 +13,11 @@ use quorate_formats::{guest::text_limits::DESCRIPTION_MAX, settings::excerpt};
 
 use crate::error::Error;
 
-/// The most bytes of the notes of a backup, which listings contain.
+/// Maximum length in bytes of a backup's notes, which listings include.
 const NOTES_MAX: usize = 2 << 10;
-/// The most bytes of any other string.
+/// Maximum length in bytes of any other string.
 const STRING_MAX: usize = 64 << 10;
-/// The deepest nesting of messages, as in the daemons' decoder.
+/// Maximum nesting depth of messages, as in the daemons' decoder.
 const DEPTH_MAX: usize = 100;
 /// Fields that are not stored, or that their daemon compares with what is stored.
 const EXEMPT: [(&str, &str); 2] = [("CallAgentRequest", "arguments"), ("SetConfigRequest", "entries")];
@@ -139,10 +139,10 @@ mod tests {
     use super::*;
 
     fn assert_limit<M: prost::Message>(method: &str, max: usize, request: impl Fn(String) -> M) {
-        let verdict =
+        let outcome =
             |bytes| check(&format!("/quorate.{method}"), &request("x".repeat(bytes)).encode_to_vec());
-        assert!(verdict(max).is_ok(), "{method}");
-        assert!(verdict(max + 1).unwrap_err().to_string().contains(&format!("at most {max}")), "{method}");
+        assert!(outcome(max).is_ok(), "{method}");
+        assert!(outcome(max + 1).unwrap_err().to_string().contains(&format!("at most {max}")), "{method}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The needs of calls that name a volume. The daemon validates the ID; here it only has to be attributed to a storage and a guest.
+//! The requirements of calls that name a volume. The daemon validates the ID; here it only has to be attributed to a storage and a guest.
 
 use quorate_formats::{
     access::Privilege::{
@@ -10,9 +10,9 @@ use quorate_formats::{
 };
 use quorate_proto::guest::v1 as api;
 
-use super::needs::{Need, Needs, guest_path, node_path, storage_path};
+use super::requirements::{Condition, Requirements, guest_path, node_path, storage_path};
 
-/// The privileges of which one lets a caller see a storage and use its ISO images and templates.
+/// Any one of these privileges lets a caller see a storage and use its ISO images and templates.
 pub(super) const USE_STORAGE: &[Privilege] =
     &[DatastoreAudit, DatastoreAllocateSpace, DatastoreAllocate, DatastoreAllocateTemplate];
 
@@ -31,88 +31,88 @@ fn disk_owner(volume_id: &str) -> Option<u32> {
     Some(volume_id.parse::<VolumeId>().ok()?.owner()?.get())
 }
 
-/// What it takes to see a guest's volume or archive on a storage that the caller may use.
-pub(super) fn visibility(volume_id: &str, owner: u32) -> Need {
-    Need::on(guest_path(owner), &[VmAudit, VmBackup, VmConfigDisk])
+/// The condition for seeing a guest's volume or archive on a storage that the caller may use.
+pub(super) fn visibility(volume_id: &str, owner: u32) -> Condition {
+    Condition::on(guest_path(owner), &[VmAudit, VmBackup, VmConfigDisk])
         .or(storage_path_of(volume_id), &[DatastoreAllocate])
 }
 
-/// Looking at a volume.
-pub(super) fn inspect(volume_id: &str, needs: &mut Needs) {
-    needs.on(storage_path_of(volume_id), USE_STORAGE);
+/// Requires the privileges to read a volume's metadata.
+pub(super) fn inspect(volume_id: &str, required: &mut Requirements) {
+    required.on(storage_path_of(volume_id), USE_STORAGE);
     if let Some(owner) = archive_owner(volume_id).or_else(|| disk_owner(volume_id)) {
-        needs.add(visibility(volume_id, owner));
+        required.add(visibility(volume_id, owner));
     }
 }
 
-/// Reading the data of an ISO image, a template, an image for import, or a guest's disk. Any other file, such as a snippet,
-/// may hold another tenant's secrets.
-pub(super) fn read(volume_id: &str, needs: &mut Needs) {
+/// Requires the privileges to read an ISO image, a template, an image for import, or a guest's disk. Any other file, such as a
+/// snippet, may hold another tenant's secrets.
+pub(super) fn read(volume_id: &str, required: &mut Requirements) {
     let storage = storage_path_of(volume_id);
     let shared = [FileType::Iso, FileType::Template, FileType::Import];
     match disk_owner(volume_id) {
-        Some(owner) => needs.guest(owner, &[VmClone]),
+        Some(owner) => required.guest(owner, &[VmClone]),
         None if volume_id.parse::<FileId>().is_ok_and(|file| shared.contains(&file.kind())) => {
-            needs.on(storage, USE_STORAGE);
+            required.on(storage, USE_STORAGE);
         }
-        None => needs.on(storage, &[DatastoreAllocate]),
+        None => required.on(storage, &[DatastoreAllocate]),
     }
 }
 
-/// Restoring from or deleting an archive. Any other volume is reserved for the storage's administrator.
-pub(super) fn archive(volume_id: &str, needs: &mut Needs) {
+/// Requires the privileges to restore or delete an archive. Any other volume is reserved for the storage's administrator.
+pub(super) fn archive(volume_id: &str, required: &mut Requirements) {
     let storage = storage_path_of(volume_id);
-    let Some(owner) = archive_owner(volume_id) else { return needs.on(storage, &[DatastoreAllocate]) };
-    needs.on(storage.clone(), &[DatastoreAllocateSpace, DatastoreAllocate]);
-    needs.add(Need::on(guest_path(owner), &[VmBackup]).or(storage, &[DatastoreAllocate]));
+    let Some(owner) = archive_owner(volume_id) else { return required.on(storage, &[DatastoreAllocate]) };
+    required.on(storage.clone(), &[DatastoreAllocateSpace, DatastoreAllocate]);
+    required.add(Condition::on(guest_path(owner), &[VmBackup]).or(storage, &[DatastoreAllocate]));
 }
 
-pub(super) fn archive_config(request: api::GetArchiveConfigRequest, needs: &mut Needs) {
-    archive(&request.archive, needs);
+pub(super) fn archive_config(request: api::GetArchiveConfigRequest, required: &mut Requirements) {
+    archive(&request.archive, required);
 }
 
-pub(super) fn plan_prune(request: api::PlanPruneRequest, needs: &mut Needs) {
-    needs.on(storage_path(&request.options.unwrap_or_default().storage), USE_STORAGE);
+pub(super) fn plan_prune(request: api::PlanPruneRequest, required: &mut Requirements) {
+    required.on(storage_path(&request.options.unwrap_or_default().storage), USE_STORAGE);
 }
 
-/// The same as for deleting each of the archives.
-pub(super) fn prune(request: api::PruneArchivesRequest, needs: &mut Needs) {
+/// Requires the same privileges as deleting each of the archives.
+pub(super) fn prune(request: api::PruneArchivesRequest, required: &mut Requirements) {
     let options = request.options.unwrap_or_default();
     let storage = storage_path(&options.storage);
     if options.vmid == 0 {
-        return needs.on(storage, &[DatastoreAllocate]);
+        return required.on(storage, &[DatastoreAllocate]);
     }
-    needs.on(storage.clone(), &[DatastoreAllocateSpace, DatastoreAllocate]);
-    needs.add(Need::on(guest_path(options.vmid), &[VmBackup]).or(storage, &[DatastoreAllocate]));
+    required.on(storage.clone(), &[DatastoreAllocateSpace, DatastoreAllocate]);
+    required.add(Condition::on(guest_path(options.vmid), &[VmBackup]).or(storage, &[DatastoreAllocate]));
 }
 
-pub(super) fn delete(request: api::DeleteContentRequest, needs: &mut Needs) {
-    archive(&request.volume_id, needs);
+pub(super) fn delete(request: api::DeleteContentRequest, required: &mut Requirements) {
+    archive(&request.volume_id, required);
     if request.force {
-        needs.on(storage_path_of(&request.volume_id), &[DatastoreAllocate]);
+        required.on(storage_path_of(&request.volume_id), &[DatastoreAllocate]);
     }
 }
 
-pub(super) fn allocate(request: api::AllocateVolumeRequest, needs: &mut Needs) {
-    needs.space(&request.storage);
+pub(super) fn allocate(request: api::AllocateVolumeRequest, required: &mut Requirements) {
+    required.allocate_space(&request.storage);
     let storage = storage_path(&request.storage);
-    needs.add(Need::on(guest_path(request.vmid), &[VmConfigDisk]).or(storage, &[DatastoreAllocate]));
+    required.add(Condition::on(guest_path(request.vmid), &[VmConfigDisk]).or(storage, &[DatastoreAllocate]));
 }
 
-fn new_file(file: Option<api::NewFile>, needs: &mut Needs) {
+fn new_file(file: Option<api::NewFile>, required: &mut Requirements) {
     let file = file.unwrap_or_default();
-    needs.on(storage_path(&file.storage), &[DatastoreAllocateTemplate]);
+    required.on(storage_path(&file.storage), &[DatastoreAllocateTemplate]);
     // A snippet runs as root in every guest that uses it.
     if file.content == FileType::Snippet.name() {
-        needs.on(storage_path(&file.storage), &[DatastoreAllocate]);
+        required.on(storage_path(&file.storage), &[DatastoreAllocate]);
     }
 }
 
-pub(super) fn upload(request: api::UploadContentRequest, needs: &mut Needs) {
-    new_file(request.file, needs);
+pub(super) fn upload(request: api::UploadContentRequest, required: &mut Requirements) {
+    new_file(request.file, required);
 }
 
-pub(super) fn download(request: api::DownloadContentRequest, needs: &mut Needs) {
-    new_file(request.file, needs);
-    needs.on(node_path(&needs.node), &[SysAccessNetwork]);
+pub(super) fn download(request: api::DownloadContentRequest, required: &mut Requirements) {
+    new_file(request.file, required);
+    required.on(node_path(&required.node), &[SysAccessNetwork]);
 }

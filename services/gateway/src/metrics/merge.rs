@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_that_does_not_answer_is_shown_as_down_beside_the_nodes_clock() {
+    fn an_unresponsive_daemon_is_reported_as_down_along_with_the_node_clock() {
         let scraped_at = UNIX_EPOCH + std::time::Duration::from_millis(1_800_000_000_250);
         let page = merge(&[Part { daemon: "quorumd", text: None }], scraped_at);
         assert!(page.contains("quorate_daemon_up{daemon=\"quorumd\"} 0\n"), "{page}");

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_metric_says_when_the_certificate_ends() {
+    fn the_metric_reports_the_certificate_expiry() {
         let directory = tempfile::tempdir().unwrap();
         let subject = Subject { name: "n1".parse().unwrap(), addresses: Vec::new() };
         let store =

@@ -13,16 +13,16 @@ use rustls::{
 
 /// The custom certificates that this node serves.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Customs {
+pub(super) struct CustomCertificates {
     pub(super) node: Option<Custom>,
     pub(super) floating: Option<Custom>,
 }
 
 /// The resolver of one connection.
 pub(super) struct Selection {
-    pub(super) customs: Arc<Customs>,
+    pub(super) certificates: Arc<CustomCertificates>,
     pub(super) identity: Arc<Identity>,
-    /// The address that the client connected to. It stands in for a missing server name.
+    /// The address that the client connected to. Used if the client sends no server name.
     pub(super) address: Option<IpAddr>,
     /// Presents the node certificate.
     pub(super) fallback: Arc<dyn ResolvesServerCert>,
@@ -31,7 +31,7 @@ pub(super) struct Selection {
 impl Selection {
     fn custom(&self, name: Option<&str>, protocols: &[&[u8]]) -> Option<&Custom> {
         let offers = |protocol: &str| protocols.contains(&protocol.as_bytes());
-        let (node, floating) = (self.customs.node.as_ref(), self.customs.floating.as_ref());
+        let (node, floating) = (self.certificates.node.as_ref(), self.certificates.floating.as_ref());
         if offers("h2") && !offers("http/1.1") {
             let (name, own) = (name.filter(|name| name.contains('.'))?, &self.identity.facts);
             // Since release 0.2, gRPC clients verify the floating address's names with the cluster's CA.
@@ -46,8 +46,8 @@ impl Selection {
 }
 
 /// The first of the floating address's and the node's certificate that covers `name`. For the node's own name, the last.
-fn covering<'a>(customs: [Option<&'a Custom>; 2], name: &str, node: &str) -> Option<&'a Custom> {
-    let mut found = customs.into_iter().flatten().filter(|custom| custom.facts.covers(name));
+fn covering<'a>(certificates: [Option<&'a Custom>; 2], name: &str, node: &str) -> Option<&'a Custom> {
+    let mut found = certificates.into_iter().flatten().filter(|custom| custom.facts.covers(name));
     if host::is_full_name(node, name) { found.next_back() } else { found.next() }
 }
 

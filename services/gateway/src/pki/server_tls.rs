@@ -13,7 +13,7 @@ use quorate_pki::{
 use rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
 
-use super::selection::{Customs, Selection};
+use super::selection::{CustomCertificates, Selection};
 use crate::node::LocalNode;
 
 /// Provides the configuration for each handshake.
@@ -26,7 +26,7 @@ struct State {
     /// The identity that `config` was last built for.
     identity: Arc<Identity>,
     config: Arc<ServerConfig>,
-    customs: Arc<Customs>,
+    certificates: Arc<CustomCertificates>,
 }
 
 impl ServerTls {
@@ -37,7 +37,7 @@ impl ServerTls {
     pub fn new(node: Arc<LocalNode>) -> Result<Self, TlsError> {
         let identity = node.identity.current();
         let config = tls::server_config(&identity)?;
-        Ok(Self { node, state: Mutex::new(State { identity, config, customs: Arc::default() }) })
+        Ok(Self { node, state: Mutex::new(State { identity, config, certificates: Arc::default() }) })
     }
 
     /// The configuration for the identity that is on disk now, so clusterd need not notify the gateway of a change.
@@ -58,13 +58,13 @@ impl ServerTls {
             }
             state.identity = identity;
         }
-        if state.customs.node.is_none() && state.customs.floating.is_none() {
+        if state.certificates.node.is_none() && state.certificates.floating.is_none() {
             return state.config.clone();
         }
         let mut config = ServerConfig::clone(&state.config);
-        let (customs, identity, fallback) =
-            (state.customs.clone(), state.identity.clone(), config.cert_resolver.clone());
-        config.cert_resolver = Arc::new(Selection { customs, identity, address, fallback });
+        let (certificates, identity, fallback) =
+            (state.certificates.clone(), state.identity.clone(), config.cert_resolver.clone());
+        config.cert_resolver = Arc::new(Selection { certificates, identity, address, fallback });
         Arc::new(config)
     }
 
@@ -80,10 +80,10 @@ impl ServerTls {
     }
 
     async fn reload(&self) {
-        let previous = Customs::clone(&self.state.lock().customs);
+        let previous = CustomCertificates::clone(&self.state.lock().certificates);
         let node = self.load(Slot::Node, previous.node).await;
         let floating = self.load(Slot::Floating, previous.floating).await;
-        self.state.lock().customs = Arc::new(Customs { node, floating });
+        self.state.lock().certificates = Arc::new(CustomCertificates { node, floating });
     }
 
     /// An unusable pair leaves `previous` in use, since an operator replaces the two files one after the other.

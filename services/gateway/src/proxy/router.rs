@@ -50,7 +50,7 @@ use crate::{
         elevation::{self, Claim, Elevated},
         login::Logins,
     },
-    authz::{self, Method, Needs, Rule},
+    authz::{self, Method, Requirements, Rule},
     error::{self, Error},
     metrics::scrape,
     web::{assets, grpc_web::translate, rest},
@@ -163,7 +163,7 @@ struct OpenCall {
     /// The method's rule, or that of a call with the root password.
     rule: Rule,
     /// The privileges that the call requires; set once its request has been read.
-    needs: OnceLock<Needs>,
+    requirements: OnceLock<Requirements>,
     began: Instant,
 }
 
@@ -219,7 +219,7 @@ impl ProxyState {
                 parts: parts.clone(),
                 method,
                 rule,
-                needs: OnceLock::new(),
+                requirements: OnceLock::new(),
                 began: Instant::now(),
             })
         });
@@ -260,7 +260,7 @@ impl ProxyState {
         caller: &Caller,
     ) -> Result<AxumBody, Error> {
         let path = call.parts.uri.path();
-        // An administrator's stream may outlive the role, and then it matters what the call really needs.
+        // An administrator's stream may outlive the role, and then the actual requirements of the call apply.
         let is_exempt = !local::is_stream(path) && caller.permissions().everywhere() == Privileges::ALL;
         // The config store has its own limits, and takes larger requests.
         let stores_text = call.rule == Rule::Manage && !path.starts_with("/quorate.config.");
@@ -269,20 +269,20 @@ impl ProxyState {
         if stores_text {
             authz::text_limits::check(path, &request)?;
         }
-        let mut needs = if is_exempt {
-            Needs::administrator(caller)
+        let mut required = if is_exempt {
+            Requirements::administrator(caller)
         } else {
-            call.method.needs(request, node.as_str(), caller)?
+            call.method.requirements(request, node.as_str(), caller)?
         };
         // A caller that fails here causes no reads, and learns nothing from them.
-        needs.check(caller, call.name())?;
-        needs.look_up(&self.store).await?;
-        let needs = call.needs.get_or_init(|| needs);
+        required.check(caller, call.name())?;
+        required.look_up(&self.store).await?;
+        let required = call.requirements.get_or_init(|| required);
         // The client may have held its request back, and lost a privilege meanwhile.
         if call.began.elapsed() > FRESH {
-            return needs.check(&self.current_caller(call).await?, call.name()).map(|()| body);
+            return required.check(&self.current_caller(call).await?, call.name()).map(|()| body);
         }
-        needs.check(caller, call.name()).map(|()| body)
+        required.check(caller, call.name()).map(|()| body)
     }
 
     /// Filters a response. A stream's messages are filtered by the permissions at their time, so that a watch shows a guest from
@@ -339,8 +339,8 @@ impl ProxyState {
         if call.parts.extensions.get::<Elevated>().is_some() {
             elevation::check_privilege(&caller, call.name())?;
         }
-        if let Some(needs) = call.needs.get() {
-            needs.check(&caller, call.name())?;
+        if let Some(required) = call.requirements.get() {
+            required.check(&caller, call.name())?;
         }
         Ok(caller)
     }
@@ -376,7 +376,7 @@ impl ProxyState {
     }
 
     async fn identify(&self, call: &Parts) -> Result<Caller, Error> {
-        if let Some(caller) = call.extensions.get::<rest::Identified>().and_then(rest::Identified::take) {
+        if let Some(caller) = call.extensions.get::<rest::CachedCaller>().and_then(rest::CachedCaller::take) {
             return Ok(caller);
         }
         // Checking a session or a token reads from configd.

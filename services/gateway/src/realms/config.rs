@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 const PAM: &str = "pam";
 /// The directory of the realms' secrets.
 pub(crate) const SECRETS: &str = "priv/realm";
-/// Bytes of a user's name with its realm.
+/// Maximum length of a user name including its realm, in bytes.
 const USER_MAX: usize = 64;
 
 const COMMON_KEYS: &str = "comment default tfa";
@@ -37,13 +37,13 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    pub(crate) fn parse(word: &str) -> Option<Self> {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         [Self::Pam, Self::Pve, Self::Ldap, Self::Ad, Self::OpenId]
             .into_iter()
-            .find(|kind| kind.word() == word)
+            .find(|kind| kind.name() == name)
     }
 
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Pam => PAM,
             Self::Pve => REALM,
@@ -85,8 +85,8 @@ pub(crate) struct Realm {
     pub(crate) settings: BTreeMap<String, String>,
 }
 
-/// The expected form of a value that the settings table leaves open, if the value lacks it.
-fn expectation(key: &str, value: &str) -> Option<&'static str> {
+/// Validates a value that the settings table does not constrain. Returns the expected format if it is invalid.
+fn expected_format(key: &str, value: &str) -> Option<&'static str> {
     let is_host = || value.split('.').all(is_plain) || value.parse::<Ipv6Addr>().is_ok();
     let is_pair = |part: property::Part<'_>| {
         super::directory::FIELDS.iter().any(|(field, _)| part.key == Some(*field)) && is_plain(part.value)
@@ -152,7 +152,7 @@ impl Realm {
             Kind::OpenId => &["issuer-url", "client-id"],
         };
         if let Some(key) = required.iter().find(|key| self.get(key).is_none()) {
-            return Err(format!("a realm of type {} requires '{key}'", self.kind.word()));
+            return Err(format!("a realm of type {} requires '{key}'", self.kind.name()));
         }
         // Every value of `tfa` is enforced.
         for (key, value) in self.settings.iter().filter(|(key, _)| self.kind.has(key) && *key != "tfa") {
@@ -169,9 +169,10 @@ impl Realm {
     }
 
     pub(crate) fn check_value(&self, key: &str, value: &str) -> Result<(), String> {
-        let findings = DOMAINS.check(self.kind.word(), &self.name, [(key, value)]);
+        let findings = DOMAINS.check(self.kind.name(), &self.name, [(key, value)]);
         let row = DOMAINS.keys.rows.iter().find(|row| row.has_name(key) && !row.values.matches(value));
-        let expected = row.map(|row| row.values.to_string()).or(expectation(key, value).map(str::to_owned));
+        let expected =
+            row.map(|row| row.values.to_string()).or(expected_format(key, value).map(str::to_owned));
         match (expected, findings.iter().find(|found| found.support != Support::Implemented)) {
             (Some(expected), _) => Err(format!("invalid {key} '{}': expected {expected}", excerpt(value))),
             (None, Some(found)) => Err(format!("invalid {key}: {}", found.reason)),
@@ -192,7 +193,7 @@ impl Realms {
         for section in sections.iter().chain(&built_in) {
             let (name, Some(kind)) = (section.name.as_str(), Kind::parse(&section.kind)) else { continue };
             let is_reserved = kind.is_built_in() || [PAM, REALM].contains(&name);
-            let is_valid = if is_reserved { name == kind.word() } else { Realm::is_name(name) };
+            let is_valid = if is_reserved { name == kind.name() } else { Realm::is_name(name) };
             if is_valid && realms.iter().all(|realm| realm.name != name) {
                 // The first line of a repeated key wins.
                 realms.push(Realm {
@@ -240,7 +241,7 @@ impl Realms {
             .any(|other| other.name == realm.name);
         api::Realm {
             id: realm.name.clone(),
-            r#type: realm.kind.word().to_owned(),
+            r#type: realm.kind.name().to_owned(),
             comment: realm.get("comment").unwrap_or(comment).to_owned(),
             is_default: realm.flag("default", false),
             second_factor: property::find(realm.text("tfa"), "type").unwrap_or_default().to_owned(),

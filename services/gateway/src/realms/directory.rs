@@ -21,7 +21,7 @@ pub(super) const FIELDS: [(&str, &str); 4] =
 const USER_CLASSES: &str = "inetOrgPerson,posixAccount,person,user";
 const GROUP_CLASSES: &str = "groupOfNames,group,univentionGroup,ipausergroup";
 const PAGE: i32 = 200;
-/// Users, and groups, of one listing.
+/// Maximum number of users, and of groups, in one listing.
 const ENTRIES_MAX: usize = 10_000;
 const ANY: &str = "(objectClass=*)";
 
@@ -42,10 +42,10 @@ pub(super) fn enclosed(filter: &str) -> String {
     if filter.starts_with('(') { filter.to_owned() } else { format!("({filter})") }
 }
 
-fn filter(classes: &str, further: Option<&str>) -> String {
+fn filter(classes: &str, extra: Option<&str>) -> String {
     let classes: String =
         text::list(classes).map(|class| format!("(objectClass={})", ldap_escape(class))).collect();
-    format!("(&(|{classes}){})", further.map(enclosed).unwrap_or_default())
+    format!("(&(|{classes}){})", extra.map(enclosed).unwrap_or_default())
 }
 
 fn values<'a>(entry: &'a SearchEntry, attribute: &str) -> &'a [String] {
@@ -101,7 +101,7 @@ async fn members(ldap: &mut Ldap, mut group: SearchEntry) -> Result<Vec<String>,
     Ok(members)
 }
 
-/// The entries by name. A repeated name is an error: whoever can add an entry could otherwise extend another one.
+/// The entries by name. A repeated name is an error: otherwise, permission to add an entry would allow extending another one.
 fn by_name(
     entries: Vec<SearchEntry>,
     attribute: Option<&str>,

@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::{Realm, openid::is_issuer, signatures::RING};
 
-/// Seconds by which the provider's clock may differ.
+/// Allowed clock skew of the provider, in seconds.
 const SKEW: u64 = 60;
-/// Keys that are tried for one token.
+/// Maximum number of keys that are tried for one token.
 const KEYS_MAX: usize = 8;
 const UNSIGNED: &str = "has no valid signature of a supported algorithm";
 

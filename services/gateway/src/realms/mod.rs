@@ -30,12 +30,12 @@ use tokio::sync::Semaphore;
 
 use crate::{auth::sessions::content, error::Error};
 
-/// Concurrent requests in one queue.
+/// Maximum number of concurrent requests per queue.
 const CONCURRENCY: usize = 8;
 /// Deadline of a login's requests to its provider, including their time in the queue.
 pub(crate) const LOGIN_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Why a provider did not confirm a request.
+/// The cause of a failed request to a provider.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Failure {
     /// The user's credentials are wrong.
@@ -60,7 +60,7 @@ impl Failure {
     }
 
     /// The error for a client that has not logged in. Only the log has the cause.
-    pub(crate) fn concealed(self, realm: &Realm) -> Error {
+    pub(crate) fn redacted(self, realm: &Realm) -> Error {
         tracing::warn!(realm = realm.name, cause = ?self, "cannot use the realm's provider");
         Self::unavailable(
             "its provider is unreachable or misconfigured; this node's gatewayd log has the cause",
@@ -83,7 +83,7 @@ impl Providers {
         Self { store, workers, queues: Mutex::default() }
     }
 
-    /// Runs a request when the named queue has room, and cancels it after `timeout`.
+    /// Runs a request when the named queue has a free slot, and cancels it after `timeout`.
     pub(crate) async fn limit<T>(
         &self,
         queue: &str,

@@ -76,7 +76,7 @@ pub(crate) fn is_url(text: &str) -> bool {
         && oauth2::url::Url::parse(text).is_ok()
 }
 
-/// Whether this names the realm's issuer. People add and omit the final slash.
+/// Whether this names the realm's issuer. A trailing slash is ignored.
 pub(crate) fn is_issuer(realm: &Realm, url: &str) -> bool {
     url.trim_end_matches('/') == realm.text("issuer-url").trim_end_matches('/')
 }
@@ -141,7 +141,7 @@ impl<'a> Provider<'a> {
         })
     }
 
-    /// Where the user logs in.
+    /// The URL of the provider's login page.
     pub(crate) fn authorization_url(&self, flow: &Flow<'_>) -> Result<String, Failure> {
         let endpoint = AuthUrl::new(self.endpoint("authorization_endpoint")?.to_owned());
         let client = self.oauth_client(flow)?.set_auth_uri(endpoint.map_err(Failure::unavailable)?);
@@ -190,11 +190,11 @@ impl<'a> Provider<'a> {
         }
         let bearer = format!("Bearer {}", tokens.access_token().secret());
         let request = Request::get(self.endpoint("userinfo_endpoint")?).header(header::AUTHORIZATION, bearer);
-        let further = fetch(&self.client, "the UserInfo, which 'query-userinfo 0' skips", request).await?;
-        if further["sub"] != claims["sub"] {
+        let user_info = fetch(&self.client, "the UserInfo, which 'query-userinfo 0' skips", request).await?;
+        if user_info["sub"] != claims["sub"] {
             return Err(Failure::Rejected("the UserInfo is for another subject".to_owned()));
         }
-        for (name, value) in further.as_object().into_iter().flatten() {
+        for (name, value) in user_info.as_object().into_iter().flatten() {
             if claims[name].is_null() {
                 claims[name] = value.clone();
             }

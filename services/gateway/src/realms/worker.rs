@@ -1,6 +1,6 @@
 //! The process that makes one request to PAM or a directory: gatewayd's own program with [`FLAG`].
 //!
-//! A PAM module can block or crash, and a directory can send unbounded data; neither may take the gateway with it. The worker gets
+//! A PAM module can block or crash, and a directory can send unbounded data; neither may bring down the gateway. The worker gets
 //! its job through a Unix socket, and exits when that closes. PAM modules need capabilities and writable files that gatewayd's
 //! sandbox denies, so under systemd their worker is a transient unit.
 
@@ -25,9 +25,9 @@ use super::{Failure, Realm, directory, ldap, pam};
 
 /// The first argument of a worker.
 const FLAG: &str = "--run-realm-job";
-/// Bytes of a worker's result.
+/// Maximum size of a worker's result, in bytes.
 const RESULT_MAX: u64 = 8 << 20;
-/// Bytes of memory for a request to a directory.
+/// Memory limit for a request to a directory, in bytes.
 const MEMORY_MAX: u64 = 256 << 20;
 
 /// A request. Never printed.

@@ -20,7 +20,7 @@ use crate::auth::Caller;
 
 const PAGE_DEFAULT: u32 = 500;
 const PAGE_MAX: u32 = 5000;
-/// How long a list waits for another node.
+/// Timeout for listing another node's tasks.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The records of finished tasks, which never change, by name.
@@ -117,17 +117,17 @@ impl Tasks {
             if request.page_size == 0 { PAGE_DEFAULT } else { request.page_size.min(PAGE_MAX) };
         request.user = request.user.to_lowercase();
         if !std::mem::take(&mut request.all_nodes) {
-            return self.list_here(caller, request).await;
+            return self.list_local(caller, request).await;
         }
         let (here, mut pages) = tokio::join!(
-            self.list_here(caller.clone(), request.clone()),
-            self.list_elsewhere(&caller, &request)
+            self.list_local(caller.clone(), request.clone()),
+            self.list_remote(&caller, &request)
         );
         pages.push((self.node.name.clone(), here.map_err(|status| status.message().to_owned())));
         Ok(merge(pages, request.page_size as usize))
     }
 
-    async fn list_here(
+    async fn list_local(
         &self,
         caller: Caller,
         request: ListTasksRequest,
@@ -142,7 +142,7 @@ impl Tasks {
         .await
     }
 
-    async fn list_elsewhere(
+    async fn list_remote(
         &self,
         caller: &Caller,
         request: &ListTasksRequest,

@@ -53,10 +53,10 @@ pub(crate) struct Tasks {
     shutdown: CancellationToken,
 }
 
-/// Where a task is.
-enum Place {
-    Here(Box<Record>),
-    There(Box<Client>),
+/// A task's record if it is on this node, or a client for the node that has it.
+enum Location {
+    Local(Box<Record>),
+    Remote(Box<Client>),
 }
 
 /// Prunes this node's tasks until the daemon stops.
@@ -134,7 +134,7 @@ impl Tasks {
         format!("/nodes/{}", self.node.name)
     }
 
-    async fn find(&self, caller: &Caller, upid: &str) -> Result<Place, Status> {
+    async fn find(&self, caller: &Caller, upid: &str) -> Result<Location, Status> {
         let upid = upid.parse::<Upid>().map_err(|error| invalid_field("upid", error.to_string()))?;
         // Looked up here first: the tasks of a renamed node have its old name.
         let name = upid.name();
@@ -143,7 +143,7 @@ impl Tasks {
         {
             let is_auditor = caller.has(&self.path(), Privilege::SysAudit);
             return if is_visible(caller, is_auditor, &record) {
-                Ok(Place::Here(Box::new(record)))
+                Ok(Location::Local(Box::new(record)))
             } else {
                 Err(not_found(&upid))
             };
@@ -151,7 +151,7 @@ impl Tasks {
         let originates_here = matches!(caller, Caller::Local { .. } | Caller::User { forwarded: false, .. });
         match upid.node.parse::<NodeName>() {
             Ok(node) if originates_here && node != self.node.name => {
-                Ok(Place::There(Box::new(remote::client(&self.peers, node, caller))))
+                Ok(Location::Remote(Box::new(remote::client(&self.peers, node, caller))))
             }
             _ => Err(not_found(&upid)),
         }
@@ -216,8 +216,10 @@ impl TaskService for Tasks {
     ) -> Result<Response<api::GetTaskResponse>, Status> {
         let (caller, request) = (caller(&request), request.into_inner());
         match self.find(&caller, &request.upid).await? {
-            Place::Here(record) => Ok(Response::new(api::GetTaskResponse { task: Some(record.to_api()) })),
-            Place::There(mut client) => remote::relayed(client.get_task(request).await),
+            Location::Local(record) => {
+                Ok(Response::new(api::GetTaskResponse { task: Some(record.to_api()) }))
+            }
+            Location::Remote(mut client) => remote::relayed(client.get_task(request).await),
         }
     }
 
@@ -227,8 +229,8 @@ impl TaskService for Tasks {
     ) -> Result<Response<api::ReadTaskLogResponse>, Status> {
         let (caller, request) = (caller(&request), request.into_inner());
         let record = match self.find(&caller, &request.upid).await? {
-            Place::Here(record) => *record,
-            Place::There(mut client) => return remote::relayed(client.read_task_log(request).await),
+            Location::Local(record) => *record,
+            Location::Remote(mut client) => return remote::relayed(client.read_task_log(request).await),
         };
         let lines = read(&self.store, move |store| store.log(&record)).await?;
         let total = lines.len().try_into().unwrap_or(u32::MAX);
@@ -244,8 +246,8 @@ impl TaskService for Tasks {
     ) -> Result<Response<Self::WatchTaskStream>, Status> {
         let (caller, request) = (caller(&request), request.into_inner());
         let upid = match self.find(&caller, &request.upid).await? {
-            Place::Here(record) => record.upid,
-            Place::There(mut client) => {
+            Location::Local(record) => record.upid,
+            Location::Remote(mut client) => {
                 return Ok(remote::relayed(client.watch_task(request).await)?.map(|stream| stream.boxed()));
             }
         };
@@ -267,8 +269,8 @@ impl TaskService for Tasks {
     ) -> Result<Response<api::StopTaskResponse>, Status> {
         let (caller, request) = (caller(&request), request.into_inner());
         let record = match self.find(&caller, &request.upid).await? {
-            Place::Here(record) => *record,
-            Place::There(mut client) => return remote::relayed(client.stop_task(request).await),
+            Location::Local(record) => *record,
+            Location::Remote(mut client) => return remote::relayed(client.stop_task(request).await),
         };
         let is_owner = is_own(&caller, &record.upid) && !caller.permissions().is_capped();
         if !is_owner && !caller.has(&self.path(), Privilege::SysModify) {

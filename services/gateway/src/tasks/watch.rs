@@ -37,7 +37,7 @@ const TIMESTAMP_STEP: Duration = Duration::from_secs(1);
 type Sender = mpsc::Sender<Result<WatchTasksResponse, Status>>;
 
 /// The state of one watch of this node's tasks.
-struct Known {
+struct TaskTracker {
     caller: Caller,
     /// The running tasks as they were last sent, by name.
     running: BTreeMap<String, Task>,
@@ -47,7 +47,7 @@ struct Known {
     listed: Option<SystemTime>,
 }
 
-impl Known {
+impl TaskTracker {
     /// The running tasks and the newest finished ones. `is_auditor`: the caller has `Sys.Audit` on this node.
     fn snapshot(&mut self, records: &[(String, Arc<Record>)], is_auditor: bool, recent: u32) -> Vec<Task> {
         let (mut tasks, mut left) = (Vec::new(), recent);
@@ -124,11 +124,11 @@ impl Watch {
     async fn local(&self) -> Result<(), Status> {
         let (cache, is_auditor, recent) = (self.cache.clone(), self.is_auditor, self.recent);
         let caller = self.caller.clone();
-        let (mut known, tasks) = read(&self.store, move |store| {
-            let mut known =
-                Known { caller, running: BTreeMap::new(), finished: BTreeSet::new(), listed: None };
-            let tasks = known.snapshot(&cache.records(store)?, is_auditor, recent);
-            Ok((known, tasks))
+        let (mut tracker, tasks) = read(&self.store, move |store| {
+            let mut tracker =
+                TaskTracker { caller, running: BTreeMap::new(), finished: BTreeSet::new(), listed: None };
+            let tasks = tracker.snapshot(&cache.records(store)?, is_auditor, recent);
+            Ok((tracker, tasks))
         })
         .await?;
         send(&self.sender, &self.node, WatchTasksResponse { snapshot: true, tasks, ..Default::default() })
@@ -136,7 +136,8 @@ impl Watch {
         loop {
             sleep(POLL_INTERVAL).await;
             let changes;
-            (changes, known) = read(&self.store, move |store| Ok((known.changes(store)?, known))).await?;
+            (changes, tracker) =
+                read(&self.store, move |store| Ok((tracker.changes(store)?, tracker))).await?;
             if changes != WatchTasksResponse::default() {
                 send(&self.sender, &self.node, changes).await;
             }
@@ -147,7 +148,7 @@ impl Watch {
     async fn others(&self) -> Result<(), Status> {
         let mut followed = BTreeMap::new();
         loop {
-            // Without a configuration, the last one stands.
+            // If no configuration is available, the previous one stays in use.
             if let Some(conf) = self.members.conf().await {
                 let mut left = std::mem::take(&mut followed);
                 for node in conf.nodes.into_iter().map(|node| node.name).filter(|node| *node != self.node) {

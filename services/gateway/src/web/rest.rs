@@ -28,9 +28,9 @@ const RELAYED_HEADERS: [&str; 3] = ["traceparent", "tracestate", PASSWORD_HEADER
 /// A request extension that hands the caller of a GET request to its first gRPC call, which follows at once. That saves a
 /// second authentication; later calls and the checks for revocation authenticate as usual.
 #[derive(Clone, Default)]
-pub(crate) struct Identified(Arc<Mutex<Option<Caller>>>);
+pub(crate) struct CachedCaller(Arc<Mutex<Option<Caller>>>);
 
-impl Identified {
+impl CachedCaller {
     /// The caller, only once.
     pub(crate) fn take(&self) -> Option<Caller> {
         self.replace(None)
@@ -72,7 +72,7 @@ fn session_headers(request: &Parts) -> HeaderMap {
 async fn serve(proxy: Proxy, calls: Router, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
     if parts.method == Method::GET && body.is_end_stream() {
-        parts.extensions.insert(Identified::default());
+        parts.extensions.insert(CachedCaller::default());
     }
     // Uploads need no CSRF token, so another site must not be able to send them with the user's cookie.
     let is_foreign = parts.headers.contains_key(ORIGIN) && origin::of(&parts) == Origin::CrossOrigin;
@@ -112,8 +112,8 @@ async fn serve(proxy: Proxy, calls: Router, request: Request) -> Response {
                 drop(connection.begin_call(name));
             }
             let is_known = matches!(caller, Caller::User { .. } | Caller::Local { .. });
-            if let Some(identified) = call.extensions.get::<Identified>() {
-                identified.replace(Some(caller));
+            if let Some(cached) = call.extensions.get::<CachedCaller>() {
+                cached.replace(Some(caller));
             }
             Ok(is_known)
         })

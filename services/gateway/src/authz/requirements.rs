@@ -1,4 +1,4 @@
-//! The privileges that one call needs.
+//! The privileges that one call requires.
 //!
 //! They are derived once from the request. An open stream is checked against them again whenever permissions may have changed.
 
@@ -36,16 +36,16 @@ pub(super) fn pool_path(pool: &str) -> String {
 
 /// One condition.
 #[derive(Debug, Clone)]
-pub(super) enum Need {
+pub(super) enum Condition {
     /// One of the privileges on its path. A rejection names the first.
     Any(Vec<(String, &'static [Privilege])>),
     /// Every privilege on every path.
     Administrator,
-    /// `Sys.Modify` on `/`, because of this restriction.
+    /// `Sys.Modify` on `/`, to override the restriction that the string describes.
     Override(String),
 }
 
-impl Need {
+impl Condition {
     /// One of `privileges` on `path`.
     pub(super) fn on(path: impl Into<String>, privileges: &'static [Privilege]) -> Self {
         Self::Any(vec![(path.into(), privileges)])
@@ -71,7 +71,7 @@ impl Need {
         }
     }
 
-    /// The path and the privileges, as a rejection names them.
+    /// The path and the privileges, for the error message.
     fn describe(&self) -> (String, String) {
         match self {
             Self::Administrator => ("/".to_owned(), "Administrator".to_owned()),
@@ -85,9 +85,9 @@ impl Need {
     }
 }
 
-type ConfigLookup = Box<dyn FnOnce(GuestKind, &VmConfig, &mut Needs) + Send + Sync>;
+type ConfigLookup = Box<dyn FnOnce(GuestKind, &VmConfig, &mut Requirements) + Send + Sync>;
 
-/// Needs that depend on the config store.
+/// Requirements that depend on the config store.
 enum Lookup {
     /// On the configuration of a guest.
     Config(u32, ConfigLookup),
@@ -96,17 +96,17 @@ enum Lookup {
 }
 
 /// All conditions of one call.
-pub(crate) struct Needs {
+pub(crate) struct Requirements {
     /// The node that serves the call, unless it is routed by its guest.
     pub(super) node: String,
     permissions: Permissions,
-    all: Vec<Need>,
+    all: Vec<Condition>,
     lookups: Vec<Lookup>,
     grows_store: bool,
     tags: Option<(Option<u32>, String)>,
 }
 
-impl Needs {
+impl Requirements {
     /// No conditions yet, for a call of `caller` to `node`.
     pub(super) fn new(node: &str, caller: &Caller) -> Self {
         Self {
@@ -119,18 +119,18 @@ impl Needs {
         }
     }
 
-    /// The needs of a call that was admitted, without a look at its request, because its caller may do everything.
+    /// The requirements of a call whose request was not inspected because its caller is an administrator.
     pub(crate) fn administrator(caller: &Caller) -> Self {
-        Self { all: vec![Need::Administrator], ..Self::new("", caller) }
+        Self { all: vec![Condition::Administrator], ..Self::new("", caller) }
     }
 
-    pub(super) fn add(&mut self, need: Need) {
-        self.all.push(need);
+    pub(super) fn add(&mut self, condition: Condition) {
+        self.all.push(condition);
     }
 
     /// Requires one of `privileges` on `path`.
     pub(super) fn on(&mut self, path: impl Into<String>, privileges: &'static [Privilege]) {
-        self.add(Need::on(path, privileges));
+        self.add(Condition::on(path, privileges));
     }
 
     /// Requires one of `privileges` on a guest.
@@ -139,7 +139,7 @@ impl Needs {
     }
 
     /// Requires the right to create volumes on a storage.
-    pub(super) fn space(&mut self, storage: &str) {
+    pub(super) fn allocate_space(&mut self, storage: &str) {
         self.on(storage_path(storage), &[Privilege::DatastoreAllocateSpace]);
     }
 
@@ -158,7 +158,7 @@ impl Needs {
     }
 
     /// Requires one of `privileges` on `/vms`, and on each guest of a node that is not in `except`.
-    pub(super) fn guests_of(&mut self, node: String, except: &[u32], privileges: &'static [Privilege]) {
+    pub(super) fn node_guests(&mut self, node: String, except: &[u32], privileges: &'static [Privilege]) {
         self.on("/vms", privileges);
         let mut except = except.to_vec();
         except.sort_unstable();
@@ -166,11 +166,11 @@ impl Needs {
     }
 
     /// Marks a call that adds to the config store, whose last tenth is reserved for administrators.
-    pub(super) fn room(&mut self) {
+    pub(super) fn mark_store_growth(&mut self) {
         self.grows_store = true;
     }
 
-    /// Applies the tag policy to the tags that a guest gets; `vmid` is `None` for a new one. The last call counts, as in guestd.
+    /// Applies the tag policy to the tags that a guest gets; `vmid` is `None` for a new one. The last call wins, as in guestd.
     pub(super) fn tags(&mut self, vmid: Option<u32>, list: &str) {
         self.tags = Some((vmid, list.to_owned()));
     }
@@ -180,7 +180,7 @@ impl Needs {
         self.permissions.pool_members(pool).contains(&vmid)
     }
 
-    /// Adds the needs that depend on a guest's configuration. An unknown guest is an empty VM; its daemon rejects the call.
+    /// Adds the requirements that depend on a guest's configuration. An unknown guest is treated as an empty VM; its daemon rejects the call.
     pub(super) fn by_config(
         &mut self,
         vmid: u32,
@@ -189,10 +189,10 @@ impl Needs {
         self.lookups.push(Lookup::Config(vmid, Box::new(add)));
     }
 
-    /// Adds the needs that depend on the config store.
+    /// Adds the requirements that depend on the config store.
     ///
     /// # Errors
-    /// The config store's.
+    /// If the config store cannot be read.
     pub(crate) async fn look_up(&mut self, store: &ConfigStore) -> Result<(), Error> {
         for lookup in std::mem::take(&mut self.lookups) {
             match lookup {
@@ -218,11 +218,13 @@ impl Needs {
                 None => VmConfig::default(),
             };
             let old = config.get(tags::KEY).unwrap_or_default();
-            let need = tags::change(store, &self.permissions, old, &new).await?;
-            self.all.extend(need);
+            let condition = tags::change(store, &self.permissions, old, &new).await?;
+            self.all.extend(condition);
         }
         if self.grows_store && !store.status().await?.capacity_note.is_empty() {
-            self.add(Need::Override("the config store is nearly full, and the rest is reserved".to_owned()));
+            self.add(Condition::Override(
+                "the config store is nearly full, and the rest is reserved".to_owned(),
+            ));
         }
         Ok(())
     }
@@ -233,11 +235,13 @@ impl Needs {
     /// [`Error::PrivilegeMissing`] for the first one that `caller` does not meet.
     pub(crate) fn check(&self, caller: &Caller, method: &str) -> Result<(), Error> {
         let permissions = caller.permissions();
-        let Some(need) = self.all.iter().find(|need| !need.is_met(&permissions)) else { return Ok(()) };
-        let (path, privilege) = need.describe();
+        let Some(condition) = self.all.iter().find(|condition| !condition.is_met(&permissions)) else {
+            return Ok(());
+        };
+        let (path, privilege) = condition.describe();
         let error =
             Error::PrivilegeMissing { method: method.to_owned(), path, privilege, caller: caller.describe() };
-        Err(if let Need::Override(cause) = need { error.context(cause) } else { error })
+        Err(if let Condition::Override(cause) = condition { error.context(cause) } else { error })
     }
 }
 
