@@ -276,7 +276,7 @@ fn operation_code(error: &OperationError) -> Code {
 fn request_reason(error: &RequestError) -> Reason {
     match error {
         RequestError::NotQuorate(_) => Reason::NotQuorate,
-        RequestError::Refused(error) => operation_reason(error),
+        RequestError::Rejected(error) => operation_reason(error),
         RequestError::OutcomeUnknown => Reason::OutcomeUnknown,
         RequestError::DeadlineExceeded => Reason::Synchronising,
         RequestError::Overloaded => Reason::Overloaded,
@@ -287,7 +287,7 @@ fn request_reason(error: &RequestError) -> Reason {
 fn request_code(error: &RequestError) -> Code {
     match error {
         RequestError::NotQuorate(_) => Code::FailedPrecondition,
-        RequestError::Refused(error) => operation_code(error),
+        RequestError::Rejected(error) => operation_code(error),
         RequestError::OutcomeUnknown => Code::Unknown,
         RequestError::DeadlineExceeded => Code::DeadlineExceeded,
         RequestError::Overloaded => Code::ResourceExhausted,

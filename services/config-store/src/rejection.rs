@@ -12,7 +12,7 @@ pub(crate) fn explain(error: RequestError, votes: Option<&QuorumStatus>, store: 
         RequestError::NotQuorate(shortfall) => {
             (not_quorate(shortfall, votes), quorum_metadata(shortfall, votes))
         }
-        RequestError::Refused(_) => ("nothing was changed".to_owned(), Vec::new()),
+        RequestError::Rejected(_) => ("nothing was changed".to_owned(), Vec::new()),
         RequestError::OutcomeUnknown if store.is_some() => {
             let why = store.unwrap_or_default();
             let text = format!(
@@ -44,7 +44,7 @@ pub(crate) fn explain(error: RequestError, votes: Option<&QuorumStatus>, store: 
         }
     };
     match error {
-        RequestError::Refused(operation) => Error::Entry(operation),
+        RequestError::Rejected(operation) => Error::Entry(operation),
         error => Error::Request { context, error: Box::new(error), metadata },
     }
 }

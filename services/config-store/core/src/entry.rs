@@ -26,17 +26,17 @@ pub enum Kind {
 /// The fields that an entry has apart from its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
-    /// Number of the entry: the tree's version when it was made, never used twice in one history.
+    /// Number of the entry: the tree's version when it was created, never used twice in one history.
     pub inode: u64,
     /// Inode of the directory that holds it; [`ROOT`] at the top.
     pub parent: u64,
     /// Its name in that directory.
     pub name: Arc<str>,
-    /// What it is.
+    /// File or directory.
     pub kind: Kind,
     /// The tree's version at its last change.
     pub version: u64,
-    /// Node id of who changed it last; 0 stand-alone.
+    /// Node id of the last writer; 0 in stand-alone mode.
     pub writer: u32,
     /// The writer's clock at that time, whole UTC seconds.
     pub mtime: u32,
@@ -52,7 +52,7 @@ pub struct Entry {
     stored_at: u64,
 }
 
-/// Equal entries have all fields and the content in common; where each replica stores the content is its own affair.
+/// Equal entries have all fields and the content in common; the content's storage location is local to a replica and not compared.
 impl PartialEq for Entry {
     fn eq(&self, other: &Self) -> bool {
         self.hash == other.hash
@@ -88,7 +88,7 @@ impl Entry {
         Self::sealed(head, self.content.clone(), self.digest, self.stored_at)
     }
 
-    /// The same entry whose content is stored where another one's is that has the same.
+    /// A copy that shares the storage location of another entry with the same content.
     #[must_use]
     pub(crate) fn stored_as(self, other: &Self) -> Self {
         let same = self.inode() == other.inode() && self.digest == other.digest;

@@ -1,8 +1,8 @@
 //! Epochs: which activation of the group a piece of history was written in.
 //!
 //! Within one epoch all members apply the same operations in the same order, so a pair (epoch, version)
-//! names one history, whoever holds it. [`Epochs`] remembers at which version each epoch wrote first:
-//! two such tables tell how far two histories are the same, however long ago they parted.
+//! names one history, on every replica. [`Epochs`] remembers at which version each epoch wrote first:
+//! two such tables determine the common prefix of two histories, however long ago they diverged.
 //! The idea is the leader epoch of replicated logs; the uniqueness argument is that of Raft's terms: an
 //! epoch is used only after all participants of a quorate round have stored their promise of it.
 
@@ -18,20 +18,20 @@ pub const EPOCHS_MAX: usize = 512;
 
 /// One activation of the group: the quorate ring, and the round of synchronisation in that ring.
 ///
-/// Ordered by ring sequence, representative, round. The default, all zero, is the *local* epoch: what a
-/// node wrote stand-alone. It is lower than any other and never common to two replicas.
+/// Ordered by ring sequence, representative, round. The default, all zero, is the *local* epoch, in which a
+/// stand-alone node writes. It is lower than any other and never common to two replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Epoch {
     /// Sequence of the ring.
     pub seq: u64,
-    /// Representative of the ring: tells apart rings of one sequence.
+    /// Representative of the ring: distinguishes rings with the same sequence.
     pub rep: u32,
     /// Counts the activations in that ring.
     pub round: u32,
 }
 
 impl Epoch {
-    /// What a node writes stand-alone.
+    /// The epoch of stand-alone writes.
     pub const LOCAL: Self = Self { seq: 0, rep: 0, round: 0 };
 
     /// The lowest epoch of `ring` that is above `promised`.
@@ -92,7 +92,7 @@ impl Epochs {
         self.last_shared(Some(end), other, Some(other_end)).unwrap_or(EMPTY_VERSION)
     }
 
-    /// The same for tables or excerpts of them, which have no end. `None` unless both show where the histories part.
+    /// The same for tables or excerpts of them, which have no end. `None` unless both show where the histories diverge.
     pub(crate) fn last_shared(&self, end: Option<u64>, other: &Self, other_end: Option<u64>) -> Option<u64> {
         for (index, start) in self.0.iter().enumerate().rev() {
             if start.0 == Epoch::LOCAL {

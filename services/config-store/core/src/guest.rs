@@ -8,7 +8,7 @@ use quorate_types::NodeName;
 
 use crate::path::ConfigPath;
 
-/// What kind of guest a configuration describes.
+/// The guest type of a configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum GuestKind {
     /// A virtual machine, below `qemu-server/`.
@@ -29,12 +29,12 @@ impl fmt::Display for GuestKind {
     }
 }
 
-/// A path of the form `nodes/<node>/{qemu-server|lxc|openvz}/<vmid>.conf`, taken apart.
+/// A path of the form `nodes/<node>/{qemu-server|lxc|openvz}/<vmid>.conf`, parsed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuestConfig {
     /// The node that owns the guest.
     pub node: NodeName,
-    /// What kind of guest it is.
+    /// The guest type.
     pub kind: GuestKind,
     /// Its number: decimal without leading zero.
     pub vmid: u32,

@@ -174,7 +174,7 @@ impl Lineage {
         self
     }
 
-    /// Notes who is in the epoch that begins with the winner's state `target`. A lineage without an origin starts there.
+    /// Records the members of the epoch that begins with the winner's state `target`. A lineage without an origin starts there.
     pub(crate) fn anchor(
         &mut self,
         target: &MemberState,

@@ -241,7 +241,7 @@ mod tests {
         tree::Touched,
     };
 
-    /// What a replica with one directory and one file would have stored.
+    /// The stored data of a replica with one directory and one file.
     fn stored() -> Vec<Write> {
         let mut tree = Tree::new();
         let put = Operation::Put {

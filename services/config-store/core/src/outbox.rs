@@ -1,7 +1,7 @@
-//! Messages on their way to the group: control messages at once, bulk within a window.
+//! Outgoing messages to the group: control messages immediately, bulk within a window.
 //!
-//! The total order is its own flow control: a message is out of the way when it comes back to its
-//! sender. Bulk (operations, pieces of a transfer) waits while more than the window is on the way.
+//! The total order provides flow control: a message is in flight until it is delivered back to its
+//! sender. Bulk (operations, pieces of a transfer) waits while more than the window is in flight.
 
 use std::collections::VecDeque;
 
@@ -12,10 +12,10 @@ use crate::{
     message::{Message, Signed},
 };
 
-/// Most bytes of bulk on the way before more is held back.
+/// Maximum bytes of bulk in flight before more is held back.
 pub(crate) const WINDOW_BYTES: usize = 1024 * 1024;
 
-/// What was sent and has not come back, by the serials of the messages.
+/// The send window: messages in flight, by serial.
 #[derive(Debug)]
 pub(crate) struct Window {
     max: usize,
@@ -24,7 +24,7 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// A window that is closed while `max` bytes or more are on the way.
+    /// A window that is closed while `max` bytes or more are in flight.
     pub(crate) fn new(max: usize) -> Self {
         Self { max, on_the_way: VecDeque::new(), bytes: 0 }
     }
@@ -34,13 +34,13 @@ impl Window {
         self.bytes < self.max
     }
 
-    /// A message goes out; serials rise.
+    /// Records a sent message; serials must increase.
     pub(crate) fn sent(&mut self, serial: u64, bytes: usize) {
         self.on_the_way.push_back((serial, bytes));
         self.bytes += bytes;
     }
 
-    /// A message came back, and with it all before it.
+    /// Records the delivery of a message, which implies that of all earlier ones.
     pub(crate) fn returned(&mut self, serial: u64) {
         while let Some((sent, bytes)) = self.on_the_way.front().copied()
             && sent <= serial
@@ -50,14 +50,14 @@ impl Window {
         }
     }
 
-    /// The group changed: what was on the way may never come back.
+    /// The group changed: messages in flight may never be delivered.
     pub(crate) fn reset(&mut self) {
         self.on_the_way.clear();
         self.bytes = 0;
     }
 }
 
-/// Numbers messages and remembers the bulk that has not come back.
+/// Numbers messages and tracks the bulk in flight.
 #[derive(Debug)]
 pub(crate) struct Outbox {
     incarnation: u64,
@@ -82,12 +82,12 @@ impl Outbox {
         Signed { incarnation: self.incarnation, serial: self.serial | announcement.bits(), message }.encode()
     }
 
-    /// Encodes a hint. It has no serial, as it says nothing of what was sent before it.
+    /// Encodes a hint. It has no serial, as its delivery does not imply that of earlier messages.
     pub(crate) fn hint(&self, message: Message) -> Bytes {
         Signed { incarnation: self.incarnation, serial: 0, message }.encode()
     }
 
-    /// Encodes a bulk message and counts it as being on the way.
+    /// Encodes a bulk message and counts it as in flight.
     pub(crate) fn bulk(&mut self, message: Message) -> Bytes {
         let bytes = self.control(message);
         self.window.sent(self.serial, bytes.len());
@@ -99,14 +99,14 @@ impl Outbox {
         self.window.has_room()
     }
 
-    /// One of the own messages came back, and with it all before it.
+    /// Records the delivery of one of this node's messages, which implies that of all earlier ones.
     pub(crate) fn returned(&mut self, incarnation: u64, serial: u64) {
         if incarnation == self.incarnation {
             self.window.returned(serial & Announcement::COUNTER);
         }
     }
 
-    /// The group changed: what was on the way may never come back.
+    /// The group changed: messages in flight may never be delivered.
     pub(crate) fn reset(&mut self) {
         self.window.reset();
     }

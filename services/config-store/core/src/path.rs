@@ -9,7 +9,7 @@ pub const NAME_MAX: usize = 255;
 /// Longest path in bytes: what the kernel passes on (`PATH_MAX` without the final zero byte).
 pub const PATH_MAX: usize = 4095;
 
-/// Why a path was refused.
+/// A path validation error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
     /// A name is empty: a leading, trailing or doubled slash.
@@ -17,13 +17,13 @@ pub enum PathError {
         "'{path}' has an empty component; expected a path relative to /etc/pve without leading, trailing or doubled slashes, such as nodes/hp1"
     )]
     EmptyName {
-        /// What was given.
+        /// The rejected input.
         path: String,
     },
     /// A name is `.` or `..`.
     #[error("'{path}' contains '.' or '..'")]
     Dots {
-        /// What was given.
+        /// The rejected input.
         path: String,
     },
     /// A name contains a zero byte.
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn each_bad_path_says_why() {
+    fn each_invalid_path_has_a_specific_error() {
         let long = "n".repeat(NAME_MAX + 1);
         let deep = ["n"; 2049].join("/");
         for (path, error) in [
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn join_refuses_what_would_escape() {
+    fn join_rejects_names_that_escape_the_directory() {
         let dir: ConfigPath = "priv/lock".parse().unwrap();
         assert_eq!(dir.join("ha").unwrap().as_str(), "priv/lock/ha");
         for name in ["", ".", "..", "a/b", "/", "a\0"] {

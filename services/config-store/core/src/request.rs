@@ -74,7 +74,7 @@ pub enum RequestError {
     NotQuorate(#[source] Shortfall),
     /// The operation was rejected; the tree is unchanged.
     #[error("the operation was rejected")]
-    Refused(#[source] OperationError),
+    Rejected(#[source] OperationError),
     /// The operation was sent, and may have been applied. Read the entry to check, or retry with the same id.
     #[error("the outcome of the operation is unknown")]
     OutcomeUnknown,
@@ -252,7 +252,7 @@ impl Requests {
                     if pending.may_be_applied {
                         RequestError::OutcomeUnknown
                     } else {
-                        RequestError::Refused(error)
+                        RequestError::Rejected(error)
                     }
                 };
                 replies.push((pending.handle, result.map_err(rejection)));
@@ -467,7 +467,7 @@ mod tests {
         let unknown = [(10, Err(RequestError::OutcomeUnknown))];
         assert_eq!(rejected_on_retry(false, None), unknown);
         assert_eq!(rejected_on_retry(false, Some(Ok(applied(5)))), unknown);
-        let rejected = [(10, Err(RequestError::Refused(OperationError::IsRoot)))];
+        let rejected = [(10, Err(RequestError::Rejected(OperationError::IsRoot)))];
         assert_eq!(rejected_on_retry(false, Some(Err(OperationError::IsRoot))), rejected);
         assert_eq!(rejected_on_retry(true, None), rejected);
     }

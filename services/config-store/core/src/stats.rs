@@ -5,8 +5,8 @@
 pub struct Stats {
     /// Operations performed.
     pub operations_performed: u64,
-    /// Operations refused.
-    pub operations_refused: u64,
+    /// Operations rejected.
+    pub operations_rejected: u64,
     /// Operations recognised as repetitions.
     pub operations_repeated: u64,
     /// Operations dropped because they were meant for another epoch; their originators send them again.

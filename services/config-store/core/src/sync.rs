@@ -37,7 +37,7 @@ pub fn winner(states: &BTreeMap<NodeId, MemberState>) -> NodeId {
         groups.entry(state.checksum).or_insert((0, *node)).0 += 1;
     }
     let largest = groups.values().max_by_key(|(count, lowest)| (*count, std::cmp::Reverse(*lowest)));
-    largest.expect("somebody has the best state").1
+    largest.expect("at least one member has the best state").1
 }
 
 /// The next epoch, which is higher than every participant's promise.
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn each_loser_gets_the_least_that_suffices() {
+    fn each_loser_gets_the_smallest_sufficient_transfer() {
         let mut best = state(8, 20, &[(4, 2), (8, 11)]);
         assert_eq!(catch_up(&best, &best.clone()), CatchUp::Nothing);
         assert_eq!(catch_up(&best, &state(4, 7, &[(4, 2)])), CatchUp::Delta);

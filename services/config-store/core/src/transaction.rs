@@ -1,8 +1,8 @@
-//! Transactions: several operations that happen together or not at all.
+//! Transactions: several operations that are applied atomically.
 //!
-//! Each operation is judged on the tree as the ones before it leave it, at the transaction's place in the group's
-//! order; the first that is refused undoes all. Each change has a version of its own (the inode rule stays), and all of
-//! them are stored, shown to watchers and sent to latecomers together.
+//! Each operation is validated against the result of the preceding ones, at the transaction's position in the group's
+//! order; the first rejection rolls back all of them. Each change has a version of its own (the inode rule stays), and all of
+//! them are stored, published to watchers and sent to lagging replicas together.
 //!
 //! Names and contents do not fit into the head of an envelope, so they travel together as its content:
 //!
@@ -25,21 +25,21 @@ use crate::{
 pub const TRANSACTION_OPERATIONS_MAX: usize = 256;
 /// Most bytes of file content in one transaction.
 pub const TRANSACTION_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Two paths, an expectation and what is around them.
+/// Two paths, an expectation and their framing.
 const FIELDS_MAX: usize = 2 * (PATH_MAX + 2) + 64;
-/// Longest transaction as it travels.
+/// Maximum size of an encoded transaction.
 pub(crate) const ENCODED_MAX: usize = 2 + TRANSACTION_BYTES_MAX + TRANSACTION_OPERATIONS_MAX * FIELDS_MAX;
 
-/// Why operations make no transaction.
+/// A transaction validation error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TransactionError {
-    /// There is none.
+    /// There are no operations.
     #[error("a transaction needs at least one operation")]
     Empty,
     /// There are too many.
     #[error("the transaction has {0} operations, at most {TRANSACTION_OPERATIONS_MAX} are allowed")]
     TooMany(usize),
-    /// They carry too much.
+    /// Their content is too large.
     #[error("the transaction has {0} bytes of content, at most {TRANSACTION_BYTES_MAX} are allowed")]
     TooLarge(usize),
     /// One of them is a transaction.
@@ -47,7 +47,7 @@ pub enum TransactionError {
     Nested(usize),
 }
 
-/// Operations that happen together or not at all: 1 to [`TRANSACTION_OPERATIONS_MAX`], none of them a transaction,
+/// Operations that are applied atomically: 1 to [`TRANSACTION_OPERATIONS_MAX`], none of them a transaction,
 /// with at most [`TRANSACTION_BYTES_MAX`] bytes of content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transaction {
@@ -60,14 +60,14 @@ impl Transaction {
     /// A transaction of these operations, in this order.
     ///
     /// # Errors
-    /// [`TransactionError`] when there are none, too many, or one that may not be there.
+    /// [`TransactionError`] when there are none, too many, or one that is not allowed.
     pub fn new(operations: Vec<Operation>) -> Result<Self, TransactionError> {
         check(&operations)?;
         let encoded = encode(&operations);
         Ok(Self { operations, encoded })
     }
 
-    /// Its operations; never none.
+    /// Its operations; never empty.
     #[must_use]
     pub fn operations(&self) -> &[Operation] {
         &self.operations

@@ -41,7 +41,7 @@ pub enum WireError {
     TooLong {
         /// The field.
         what: &'static str,
-        /// What the bytes claim.
+        /// The encoded length.
         length: usize,
         /// The bound.
         max: usize,
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_beyond_the_bytes_is_refused_before_anything_is_allocated() {
+    fn a_count_beyond_the_input_is_rejected_before_allocation() {
         let mut out = BytesMut::new();
         out.put_u32_le(1_000_000);
         let mut reader = Reader::new(out.freeze());
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn node_zero_is_refused() {
+    fn node_zero_is_rejected() {
         let mut reader = Reader::new(Bytes::from_static(&[0; 4]));
         assert_eq!(reader.node(), Err(WireError::Unknown { what: "node id", value: 0 }));
     }

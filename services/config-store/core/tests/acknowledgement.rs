@@ -1,6 +1,6 @@
 //! When a write is acknowledged, rejected, or of unknown outcome, and that acknowledged writes survive.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use crate::world;
 
@@ -17,7 +17,7 @@ fn synced(count: u32) -> World {
     world
 }
 
-fn apart(world: &mut World, parts: &[&[u32]]) {
+fn partition_into(world: &mut World, parts: &[&[u32]]) {
     let parts: Vec<Vec<_>> = parts.iter().map(|part| part.iter().copied().map(node).collect()).collect();
     world.partition(&parts);
 }
@@ -35,7 +35,7 @@ fn a_write_is_acknowledged_only_when_a_majority_has_stored_it() {
     assert_eq!(world.content(node(3), "f").as_deref(), Some(&b"x"[..]));
     assert_eq!(world.checks.reply_of(handle), None);
 
-    // when: one more has it
+    // when: a second node stores it
     world.store(node(3));
     world.drain_but(|_, id| id != node(1));
 
@@ -54,7 +54,7 @@ fn an_acknowledged_write_survives_the_crash_of_any_minority_and_a_restart_of_all
             world.power_off(id);
             world.start_process(id);
         }
-        apart(&mut world, &[&[1, 2, 3, 4, 5]]);
+        partition_into(&mut world, &[&[1, 2, 3, 4, 5]]);
         world.run_until("all in sync", 10, |world| world.all_synced() && world.same_trees());
         world.checks.nothing_lost(world.replica(node(1)));
     }
@@ -78,7 +78,7 @@ fn writes_behind_an_uncommitted_batch_form_one_batch_and_need_no_slow_minority()
 }
 
 #[test]
-fn a_node_shows_and_answers_what_its_own_disk_has_unless_that_hangs() {
+fn a_node_publishes_and_replies_only_after_its_own_disk_has_the_write_unless_the_disk_hangs() {
     for hangs in [false, true] {
         let mut world = synced(3);
         let shown = |world: &World| [1, 2].map(|id| world.replica(node(id)).committed());
@@ -109,23 +109,23 @@ fn a_write_that_is_committed_when_the_ring_ends_does_not_wait_for_the_local_disk
 #[test]
 fn a_rejection_also_waits_until_it_is_committed() {
     let mut world = synced(3);
-    let made = world.put(node(1), "f", b"x");
+    let created = world.put(node(1), "f", b"x");
     let create = Operation::Create { path: "f".parse().unwrap() };
     let id = world.fresh_id();
-    let refused = world.request(node(2), id, create, Duration::from_secs(5));
+    let rejected = world.request(node(2), id, create, Duration::from_secs(5));
     world.drain_but(|_, _| true);
-    assert_eq!((world.checks.reply_of(made), world.checks.reply_of(refused)), (None, None));
+    assert_eq!((world.checks.reply_of(created), world.checks.reply_of(rejected)), (None, None));
     world.drain();
     let exists = OperationError::AlreadyExists { path: "f".parse().unwrap() };
-    assert_eq!(world.checks.reply_of(refused), Some(&Err(RequestError::Refused(exists))));
+    assert_eq!(world.checks.reply_of(rejected), Some(&Err(RequestError::Rejected(exists))));
 }
 
 #[test]
-fn a_minority_refuses_writes_at_once_and_says_what_is_missing() {
+fn a_minority_rejects_writes_immediately_and_reports_the_shortfall() {
     let mut world = synced(5);
     world.put(node(1), "f", b"x");
     world.drain();
-    apart(&mut world, &[&[1, 2], &[3, 4, 5]]);
+    partition_into(&mut world, &[&[1, 2], &[3, 4, 5]]);
     world.run_until("majority in sync", 5, |world| world.replica(node(3)).state() == State::Synced);
 
     let handle = world.put(node(1), "g", b"y");
@@ -140,7 +140,7 @@ fn a_minority_refuses_writes_at_once_and_says_what_is_missing() {
         awaited_nodes: vec![],
     };
     assert_eq!(world.checks.reply_of(handle), Some(&Err(RequestError::NotQuorate(shortfall))));
-    assert_eq!(world.content(node(1), "f").as_deref(), Some(&b"x"[..]), "reads go on");
+    assert_eq!(world.content(node(1), "f").as_deref(), Some(&b"x"[..]), "reads still succeed");
     assert_eq!(world.replica(node(1)).state(), State::NotQuorate);
 }
 
@@ -162,16 +162,16 @@ fn a_loss_of_the_membership_service_is_a_loss_of_quorum_at_once() {
     let sent = world.put(node(1), "f", b"x");
     world.input(node(1), config_store_core::Input::GroupLost);
     assert_eq!(world.replica(node(1)).state(), State::Alone);
-    let refused = world.put(node(1), "g", b"y");
-    assert!(matches!(world.checks.reply_of(refused), Some(Err(RequestError::NotQuorate(_)))));
+    let rejected = world.put(node(1), "g", b"y");
+    assert!(matches!(world.checks.reply_of(rejected), Some(Err(RequestError::NotQuorate(_)))));
     world.pass(Duration::from_secs(30));
     assert_eq!(world.checks.reply_of(sent), Some(&Err(RequestError::OutcomeUnknown)));
 }
 
 #[test]
-fn a_request_during_synchronisation_waits_and_then_happens() {
+fn a_request_during_synchronisation_waits_and_is_then_applied() {
     let mut world = synced(3);
-    apart(&mut world, &[&[1, 2]]);
+    partition_into(&mut world, &[&[1, 2]]);
     let handle = world.put(node(1), "f", b"x");
     while world.consume(node(1), 1) | world.deliver(node(1), 9) {}
     let waiting = world.put(node(1), "g", b"y");
@@ -182,9 +182,9 @@ fn a_request_during_synchronisation_waits_and_then_happens() {
 }
 
 #[test]
-fn a_request_that_was_never_sent_ends_with_its_deadline_and_changed_nothing() {
+fn an_unsent_request_times_out_without_effect() {
     let mut world = synced(3);
-    apart(&mut world, &[&[1, 2]]);
+    partition_into(&mut world, &[&[1, 2]]);
     while world.consume(node(1), 9) | world.deliver(node(1), 9) {}
     let handle = world.put(node(1), "f", b"x");
     world.machines.get_mut(&node(2)).unwrap().stopped = true;
@@ -193,7 +193,7 @@ fn a_request_that_was_never_sent_ends_with_its_deadline_and_changed_nothing() {
 }
 
 #[test]
-fn a_write_on_its_way_when_the_ring_breaks_is_answered_by_the_next_history() {
+fn a_write_in_flight_when_the_ring_breaks_is_resolved_in_the_next_epoch() {
     for cut_off in [true, false] {
         // given: ordered by the ring, and delivered to some members or none
         let mut world = synced(3);
@@ -202,11 +202,11 @@ fn a_write_on_its_way_when_the_ring_breaks_is_answered_by_the_next_history() {
         world.send(node(1));
 
         // when
-        apart(&mut world, &[&[1, 2]]);
+        partition_into(&mut world, &[&[1, 2]]);
         world.run_until("in sync", 5, |world| world.replica(node(1)).state() == State::Synced);
         world.drain();
 
-        // then: it happened once
+        // then: it was applied once
         assert!(world.checks.reply_of(handle).unwrap().is_ok());
         assert_eq!(world.replica(node(2)).log().tip(), 2);
     }
@@ -214,7 +214,7 @@ fn a_write_on_its_way_when_the_ring_breaks_is_answered_by_the_next_history() {
 
 /// Found by seed 93330 of the simulator.
 #[test]
-fn a_write_that_a_node_which_is_away_still_has_is_not_called_refused() {
+fn a_write_that_an_offline_node_still_holds_is_not_reported_as_rejected() {
     // given: performed by a minority alone, while the majority gives the name to another file
     let mut world = synced(5);
     world.cut_off = true;
@@ -224,14 +224,14 @@ fn a_write_that_a_node_which_is_away_still_has_is_not_called_refused() {
     for id in [4, 5] {
         while world.consume(node(id), 9) | world.deliver(node(id), 9) {}
     }
-    apart(&mut world, &[&[1, 2, 3], &[4, 5]]);
+    partition_into(&mut world, &[&[1, 2, 3], &[4, 5]]);
     world.run_until("majority in sync", 5, |world| world.replica(node(1)).state() == State::Synced);
     world.put(node(1), "f", b"theirs");
     world.drain();
 
     // when
-    apart(&mut world, &[&[1, 2, 3, 5], &[4]]);
-    world.run_until("an answer", 10, |world| world.checks.reply_of(handle).is_some());
+    partition_into(&mut world, &[&[1, 2, 3, 5], &[4]]);
+    world.run_until("a response", 10, |world| world.checks.reply_of(handle).is_some());
 
     // then
     assert_eq!(world.content(node(5), "f").as_deref(), Some(&b"theirs"[..]));
@@ -240,9 +240,9 @@ fn a_write_that_a_node_which_is_away_still_has_is_not_called_refused() {
 }
 
 #[test]
-fn a_write_on_its_way_when_a_node_comes_is_refused_like_any_other() {
+fn a_write_in_flight_when_a_node_joins_is_rejected_like_any_other() {
     let mut world = synced(3);
-    apart(&mut world, &[&[1, 2], &[3]]);
+    partition_into(&mut world, &[&[1, 2], &[3]]);
     world.run_until("in sync", 5, |world| world.replica(node(1)).members().len() == 2);
     world.put(node(1), "f", b"x");
     world.drain();
@@ -251,11 +251,11 @@ fn a_write_on_its_way_when_a_node_comes_is_refused_like_any_other() {
     let handle = world.request(node(1), id, create, Duration::from_secs(60));
     assert!(world.send(node(1)));
 
-    apart(&mut world, &[&[1, 2, 3]]);
-    world.run_until("an answer", 10, |world| world.checks.reply_of(handle).is_some());
+    partition_into(&mut world, &[&[1, 2, 3]]);
+    world.run_until("a response", 10, |world| world.checks.reply_of(handle).is_some());
 
     let exists = OperationError::AlreadyExists { path: "f".parse().unwrap() };
-    assert_eq!(world.checks.reply_of(handle), Some(&Err(RequestError::Refused(exists))));
+    assert_eq!(world.checks.reply_of(handle), Some(&Err(RequestError::Rejected(exists))));
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn a_repeated_request_is_applied_once_whichever_node_it_is_sent_to() {
 }
 
 #[test]
-fn a_file_of_exactly_one_mebibyte_travels_in_parts() {
+fn a_file_of_exactly_one_mebibyte_is_sent_in_parts() {
     let mut world = synced(3);
     let content: Vec<u8> = (0..1024 * 1024).map(|index| (index / 999) as u8).collect();
     let handle = world.put(node(2), "f", &content);
@@ -280,8 +280,8 @@ fn a_file_of_exactly_one_mebibyte_travels_in_parts() {
     world.drain();
     assert!(world.checks.reply_of(handle).unwrap().is_ok());
     assert_eq!(world.content(node(3), "f").as_deref(), Some(&content[..]));
-    let refused = world.checks.reply_of(too_large);
-    assert!(matches!(refused, Some(Err(RequestError::Refused(OperationError::FileTooLarge { .. })))));
+    let rejected = world.checks.reply_of(too_large);
+    assert!(matches!(rejected, Some(Err(RequestError::Rejected(OperationError::FileTooLarge { .. })))));
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn two_nodes_write_together_and_the_survivor_alone() {
     };
     let both = world.put(node(1), "f", b"x");
     world.drain_but(|_, id| id == node(2));
-    assert_eq!(world.checks.reply_of(both), None, "both are there: both must have it");
+    assert_eq!(world.checks.reply_of(both), None, "both nodes are online, so both must store it");
     world.drain();
     assert!(world.checks.reply_of(both).unwrap().is_ok());
 
@@ -328,7 +328,7 @@ fn writes_of_an_older_epoch_commit_only_once_the_new_epoch_is_stored() {
     assert_eq!(world.replica(node(1)).tree().version(), 2);
 
     // and: in the second epoch, Y reached node 3's disk only; node 2 had promised, and not begun
-    apart(&mut world, &[&[1], &[2, 3]]);
+    partition_into(&mut world, &[&[1], &[2, 3]]);
     let held = |world: &World, id| id == node(2) && world.replica(id).state() == State::Synced;
     world.drain_but(held);
     assert_eq!(world.replica(node(3)).state(), State::Synced);
@@ -339,18 +339,18 @@ fn writes_of_an_older_epoch_commit_only_once_the_new_epoch_is_stored() {
     world.start_process(node(2));
 
     // when: nodes 1 and 2 begin a third epoch with X, and lose power before it is stored
-    apart(&mut world, &[&[1, 2], &[3]]);
+    partition_into(&mut world, &[&[1, 2], &[3]]);
     let begun = |world: &World, id| id != node(3) && world.replica(id).state() == State::Synced;
     world.drain_but(begun);
     assert_eq!(world.content(node(2), "f").as_deref(), Some(&b"X"[..]));
 
-    // then: X is not acknowledged, for node 3 wins over it
+    // then: X is not acknowledged, because node 3's history wins
     assert_eq!(world.checks.reply_of(x), None);
     for id in [1, 2] {
         world.power_off(node(id));
         world.start_process(node(id));
     }
-    apart(&mut world, &[&[1, 2, 3]]);
+    partition_into(&mut world, &[&[1, 2, 3]]);
     world.run_until("all in sync", 9, |world| world.all_synced() && world.same_trees());
     assert_eq!(world.content(node(1), "f").as_deref(), Some(&b"Y"[..]));
     assert!(world.conflict_keys(node(1)) > 0 && world.conflict_keys(node(2)) > 0);
@@ -367,12 +367,12 @@ fn an_epoch_begins_only_when_every_participant_has_stored_its_promise() {
 }
 
 #[test]
-fn a_paused_node_does_not_answer_a_barrier_from_the_past() {
+fn a_paused_node_does_not_complete_a_barrier_from_stale_state() {
     // given: node 1 has the token's last visit in its inbox, and the others have continued without it
     let mut world = synced(3);
     world.cut_off = true;
     world.machines.get_mut(&node(1)).unwrap().stopped = true;
-    apart(&mut world, &[&[1], &[2, 3]]);
+    partition_into(&mut world, &[&[1], &[2, 3]]);
     let inbox = std::mem::take(&mut world.machines.get_mut(&node(1)).unwrap().inbox);
     world.run_until("others in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
     world.put(node(2), "f", b"new");
@@ -392,7 +392,7 @@ fn a_paused_node_does_not_answer_a_barrier_from_the_past() {
 }
 
 #[test]
-fn a_barrier_answers_with_everything_acknowledged_before() {
+fn a_barrier_covers_all_previously_acknowledged_writes() {
     let mut world = synced(3);
     world.put(node(1), "f", b"x");
     world.drain();
@@ -402,22 +402,22 @@ fn a_barrier_answers_with_everything_acknowledged_before() {
 }
 
 #[test]
-fn a_failed_store_ends_all_requests_and_lets_no_new_ones_in() {
+fn a_store_failure_fails_pending_requests_and_rejects_new_ones() {
     let mut world = synced(3);
     let sent = world.put(node(1), "f", b"x");
     world.drain_but(|_, id| id == node(1));
     let batch = world.machines[&node(1)].storing[0].id;
     let open = world.put(node(1), "g", b"y");
     world.input(node(1), config_store_core::Input::StoreFailed { batch });
-    let refused = world.put(node(1), "h", b"z");
+    let rejected = world.put(node(1), "h", b"z");
     assert_eq!(world.checks.reply_of(sent), Some(&Err(RequestError::OutcomeUnknown)), "two others have it");
     assert_eq!(world.checks.reply_of(open), Some(&Err(RequestError::OutcomeUnknown)));
-    assert_eq!(world.checks.reply_of(refused), Some(&Err(RequestError::StoreFailed)));
+    assert_eq!(world.checks.reply_of(rejected), Some(&Err(RequestError::StoreFailed)));
     assert_eq!(world.replica(node(1)).state(), State::Failed);
 }
 
 #[test]
-fn an_expectation_decides_between_two_writers() {
+fn a_precondition_decides_between_two_writers() {
     let mut world = synced(3);
     let put = |content: &'static [u8]| Operation::Put {
         path: "f".parse().unwrap(),

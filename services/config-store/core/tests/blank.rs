@@ -1,6 +1,6 @@
 //! Rule 7: a replica with a wiped disk does not help to lose a write that only an absent node still holds.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ fn a_blank_replica_that_loses_its_quorum_view_during_the_exchange_does_not_skip_
 }
 
 #[test]
-fn a_blank_replica_answers_the_round_as_soon_as_its_quorum_view_arrives() {
+fn a_blank_replica_responds_to_the_round_as_soon_as_its_quorum_view_arrives() {
     let mut world = World::new(11, 3);
     let late = world.machines.get_mut(&node(3)).unwrap().view.take();
     world.drain();

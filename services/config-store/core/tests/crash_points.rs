@@ -1,7 +1,7 @@
-//! One story with every kind of batch (promise, epoch, write, another's state, conflict copy), told once for each of its
-//! batches with a crash right there. What seeds meet by chance, this meets by counting.
+//! One scenario with every kind of batch (promise, epoch, write, adopted state, conflict copy), run once per
+//! batch with a crash at that batch. Unlike the random seeds, this covers each of its crash points.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use crate::world;
 
@@ -12,23 +12,23 @@ use world::{World, node};
 
 #[derive(Debug, Clone, Copy)]
 struct Crash {
-    /// At which batch of the story, whoever stores it.
+    /// The batch at which to crash, counted from 1 across all nodes.
     batch: usize,
-    /// Whether what is under way reaches the disk.
+    /// Whether the batches in flight reach the disk.
     kept: bool,
-    /// All nodes, or the one that stores.
+    /// Whether all nodes crash, or only the one that stores the batch.
     all: bool,
 }
 
-struct Story {
+struct Scenario {
     world: World,
     crash: Option<Crash>,
     batches: usize,
 }
 
-impl Story {
-    /// A node does what it can; false if that is nothing.
-    fn turn(&mut self, id: NodeId) -> bool {
+impl Scenario {
+    /// Runs one step of a node. Returns false if it is idle.
+    fn step(&mut self, id: NodeId) -> bool {
         let world = &mut self.world;
         let busy = world.vote(id) | world.send(id) | world.deliver(id, 1) | world.consume(id, 1);
         if world.machines[&id].storing.is_empty() {
@@ -48,50 +48,50 @@ impl Story {
         true
     }
 
-    fn ten_seconds(&mut self) {
+    fn run_ten_seconds(&mut self) {
         for _ in 0..100 {
-            while self.turn(node(1)) | self.turn(node(2)) | self.turn(node(3)) {}
+            while self.step(node(1)) | self.step(node(2)) | self.step(node(3)) {}
             self.world.pass(Duration::from_millis(100));
         }
     }
 
-    fn told(crash: Option<Crash>) -> Self {
-        let mut story = Self { world: World::new(1, 3), crash, batches: 0 };
-        story.ten_seconds();
-        story.world.put(node(2), "f", b"of all");
-        story.ten_seconds();
+    fn run(crash: Option<Crash>) -> Self {
+        let mut scenario = Self { world: World::new(1, 3), crash, batches: 0 };
+        scenario.run_ten_seconds();
+        scenario.world.put(node(2), "f", b"of all");
+        scenario.run_ten_seconds();
 
-        story.world.cut_off = true;
-        story.world.put(node(1), "mine", b"of a minority");
-        while story.turn(node(1)) {}
-        story.world.partition(&[vec![node(1)], vec![node(2), node(3)]]);
-        story.ten_seconds();
-        story.world.put(node(3), "f", b"of the majority");
-        story.ten_seconds();
+        scenario.world.cut_off = true;
+        scenario.world.put(node(1), "mine", b"of a minority");
+        while scenario.step(node(1)) {}
+        scenario.world.partition(&[vec![node(1)], vec![node(2), node(3)]]);
+        scenario.run_ten_seconds();
+        scenario.world.put(node(3), "f", b"of the majority");
+        scenario.run_ten_seconds();
 
-        story.world.partition(&[vec![node(1), node(2), node(3)]]);
-        story.ten_seconds();
-        story.world.put(node(1), "g", b"together again");
-        story.ten_seconds();
+        scenario.world.partition(&[vec![node(1), node(2), node(3)]]);
+        scenario.run_ten_seconds();
+        scenario.world.put(node(1), "g", b"together again");
+        scenario.run_ten_seconds();
 
-        story.world.run_until("all in sync", 60, |world| world.all_synced() && world.same_trees());
-        for id in story.world.ids() {
-            story.world.checks.nothing_lost(story.world.replica(id));
+        scenario.world.run_until("all in sync", 60, |world| world.all_synced() && world.same_trees());
+        for id in scenario.world.ids() {
+            scenario.world.checks.nothing_lost(scenario.world.replica(id));
         }
-        assert_eq!((story.world.checks.divergences, story.world.checks.resets), (0, 0));
-        story
+        assert_eq!((scenario.world.checks.divergences, scenario.world.checks.resets), (0, 0));
+        scenario
     }
 }
 
 #[test]
 fn a_crash_before_or_after_any_batch_loses_nothing() {
-    let calm = Story::told(None);
-    assert!(calm.world.checks.acknowledged_count() >= 3 && calm.world.conflict_keys(node(1)) > 0);
-    for batch in 1..=calm.batches {
+    let baseline = Scenario::run(None);
+    assert!(baseline.world.checks.acknowledged_count() >= 3 && baseline.world.conflict_keys(node(1)) > 0);
+    for batch in 1..=baseline.batches {
         for (kept, all) in [(false, false), (true, false), (false, true), (true, true)] {
             let crash = Crash { batch, kept, all };
             println!("{crash:?}");
-            assert!(Story::told(Some(crash)).crash.is_none(), "it did not happen");
+            assert!(Scenario::run(Some(crash)).crash.is_none(), "the crash point was not reached");
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 use config_store_core::{ConflictItem, EPOCHS_MAX, Operation, REMOTE_EDIT, Space, State, UndoneChanges};
 
 use crate::{
-    synchronisation::{apart, detect_edit, restart_all, synced, together_again, under_local_conf},
+    synchronisation::{detect_edit, heal_partition, partition_into, restart_all, synced, under_local_conf},
     world::{World, node},
 };
 
@@ -50,7 +50,7 @@ fn expect(world: &mut World, ids: &[u32], votes: u32, is_overridden: bool) {
 
 /// Forms these rings, and runs `pvecm expected` in those of `forced`.
 fn force(world: &mut World, rings: &[&[u32]], forced: &[&[u32]]) {
-    apart(world, rings);
+    partition_into(world, rings);
     for ids in forced {
         expect(world, ids, ids.len() as u32, true);
     }
@@ -87,7 +87,7 @@ fn an_edit_ranks_as_an_override_although_its_node_has_no_quorum_view() {
     for rings in [[minority, majority], [majority, minority]] {
         for (votes, path) in [(4, "by2"), (5, "by2"), (4, STATUS), (5, STATUS)] {
             let mut world = cluster(9);
-            apart(&mut world, &rings);
+            partition_into(&mut world, &rings);
             world.machines.get_mut(&node(1)).unwrap().view = None;
             expect(&mut world, &[2, 3, 4], votes, false);
             detect_edit(&mut world, &[2, 3, 4], REMOTE_EDIT);
@@ -110,7 +110,7 @@ fn without_the_edited_replica_only_members_that_saw_the_edit_take_effect_get_its
     for has_seen in [true, false] {
         let mut world = cluster(7);
         world.kill_process(node(1));
-        apart(&mut world, &[&[1, 2, 3], &[4, 5, 6, 7]]);
+        partition_into(&mut world, &[&[1, 2, 3], &[4, 5, 6, 7]]);
         if has_seen {
             world.drain();
             world.set_rule(|_| {});
@@ -136,10 +136,10 @@ fn unedited_members_do_not_give_up_an_edited_node_that_goes_offline() {
     world.put(node(3), "uncommitted", b"x");
     world.drain_alone(node(3));
 
-    apart(&mut world, &[&[1, 2], &[3]]);
+    partition_into(&mut world, &[&[1, 2], &[3]]);
     detect_edit(&mut world, &[1], REMOTE_EDIT);
     commit(&mut world, 1, STATUS);
-    together_again(&mut world);
+    heal_partition(&mut world);
 
     assert!(world.content(node(3), STATUS).is_some());
 }
@@ -147,7 +147,7 @@ fn unedited_members_do_not_give_up_an_edited_node_that_goes_offline() {
 /// Nodes 2 to 5 write in this many epochs.
 fn flap(world: &mut World, count: usize) {
     for _ in 0..count {
-        apart(world, &[&[1], &[2, 3, 4, 5]]);
+        partition_into(world, &[&[1], &[2, 3, 4, 5]]);
         commit(world, 3, STATUS);
     }
 }
@@ -170,7 +170,7 @@ fn without_an_anchor_a_second_override_hides_no_users_change() {
         for path in [path, STATUS, STATUS, STATUS] {
             commit(&mut world, 1, path);
         }
-        apart(&mut world, &rings);
+        partition_into(&mut world, &rings);
         expect(&mut world, minority, 1, false);
         detect_edit(&mut world, minority, 100);
         commit(&mut world, 1, STATUS);
@@ -193,7 +193,7 @@ const FILES: [&str; 3] = ["by1", "by2", "by3"];
 fn three_histories(rings: &[&[u32]], forced: &[&[u32]], changes: [u32; 3], meeting: &[&[u32]]) -> World {
     let mut world = cluster(5);
     force(&mut world, &[&[1, 2], &[3, 4, 5]], &[&[1, 2]]);
-    apart(&mut world, rings);
+    partition_into(&mut world, rings);
     expect(&mut world, &[2], 1, false);
     for ids in forced {
         expect(&mut world, ids, ids.len() as u32, true);
@@ -202,7 +202,7 @@ fn three_histories(rings: &[&[u32]], forced: &[&[u32]], changes: [u32; 3], meeti
         (0..count).for_each(|_| commit(&mut world, id, path));
         commit(&mut world, id, STATUS);
     }
-    apart(&mut world, meeting);
+    partition_into(&mut world, meeting);
     if meeting[0].len() == 2 {
         expect(&mut world, meeting[0], 2, true);
     }

@@ -1,6 +1,6 @@
-//! Reports that travel outside the order: they spare the ring's messages, and nothing depends on their arrival.
+//! Hints are reports sent outside the total order. They reduce ring traffic, and their loss is harmless.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use crate::world;
 
@@ -117,7 +117,7 @@ fn a_configuration_change_commits_everywhere_without_any_hint() {
 }
 
 #[test]
-fn a_hint_that_became_a_message_is_not_said_again() {
+fn a_hint_sent_as_an_ordered_message_is_not_repeated() {
     let mut world = synced(Hints::Ordered);
     world.put(node(1), "f", b"x");
     world.drain();
@@ -130,7 +130,7 @@ fn a_hint_that_became_a_message_is_not_said_again() {
 }
 
 #[test]
-fn a_hint_that_overtakes_its_operation_counts_when_that_has_come() {
+fn a_hint_that_overtakes_its_operation_counts_once_the_operation_arrives() {
     let mut world = synced(Hints::Direct { lost: 0 });
     world.put(node(1), "f", b"x");
     world.drain_alone(node(1));

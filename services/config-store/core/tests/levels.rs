@@ -1,6 +1,6 @@
 //! Replicas of different releases negotiate the lowest protocol level.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::time::Duration;
 
@@ -103,7 +103,7 @@ fn an_offline_node_counts_with_its_last_announcement_or_as_level_1() {
     world.power_off(node(3));
     assert_eq!(level(&mut world, &[1, 2]), 2);
 
-    // The new process on node 2 has never heard from node 3.
+    // The new process on node 2 has received no announcement from node 3.
     install(&mut world, 2, 2);
     assert_eq!((level(&mut world, &[1, 2]), holdouts(&world, 1)), (1, vec![3]));
 

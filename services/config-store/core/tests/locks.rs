@@ -1,7 +1,7 @@
-//! Lock directories: who may refresh one, and when one that was left behind is broken.
+//! Lock directories: only the holder may refresh a lock, and an expired lock is broken.
 //! The protocol is pmxcfs's.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use crate::world;
 
@@ -24,7 +24,7 @@ fn run(world: &mut World, id: NodeId, operation: Operation) -> Result<(), Operat
     world.drain();
     match world.checks.reply_of(handle).unwrap() {
         Ok(_) => Ok(()),
-        Err(RequestError::Refused(error)) => Err(error.clone()),
+        Err(RequestError::Rejected(error)) => Err(error.clone()),
         Err(error) => panic!("{error}"),
     }
 }
@@ -55,26 +55,26 @@ fn a_lock_can_be_taken_once() {
 }
 
 #[test]
-fn a_lock_is_broken_when_it_is_too_old_and_not_before() {
+fn a_lock_is_broken_only_after_it_expires() {
     let mut world = held();
     world.pass(LOCK_LIFETIME - SECOND);
     assert!(matches!(touch(&mut world, 2, 0), Err(OperationError::LockHeld { .. })));
     assert!(is_held(&world));
 
     world.pass(2 * SECOND);
-    let asked = touch(&mut world, 2, 0);
+    let attempt = touch(&mut world, 2, 0);
 
-    // The request itself is refused, as ever; the lock is gone for whoever tries to take it next.
-    assert!(matches!(asked, Err(OperationError::LockHeld { .. })));
+    // The request itself is still rejected, but the lock is removed, so the next attempt acquires it.
+    assert!(matches!(attempt, Err(OperationError::LockHeld { .. })));
     assert!(!is_held(&world) && world.same_trees());
     run(&mut world, node(2), Operation::Mkdir { path: path(LOCK) }).unwrap();
 }
 
 #[test]
-fn two_who_wait_break_one_lock_and_not_the_next() {
+fn two_waiters_break_an_expired_lock_but_not_its_successor() {
     let mut world = held();
     world.pass(LOCK_LIFETIME + SECOND);
-    let asked: Vec<u64> = [2, 3]
+    let attempts: Vec<u64> = [2, 3]
         .into_iter()
         .map(|id| {
             let (request, operation) = (world.fresh_id(), Operation::SetMtime { path: path(LOCK), mtime: 0 });
@@ -82,16 +82,16 @@ fn two_who_wait_break_one_lock_and_not_the_next() {
         })
         .collect();
     world.drain();
-    assert!(asked.iter().all(|handle| world.checks.reply_of(*handle).unwrap().is_err()));
+    assert!(attempts.iter().all(|handle| world.checks.reply_of(*handle).unwrap().is_err()));
     assert!(!is_held(&world));
 
     run(&mut world, node(3), Operation::Mkdir { path: path(LOCK) }).unwrap();
     let _ = touch(&mut world, 2, 0);
-    assert!(is_held(&world), "a young lock of the same name lives");
+    assert!(is_held(&world), "a new lock of the same name is not broken");
 }
 
 #[test]
-fn its_holder_refreshes_a_lock_and_nobody_else() {
+fn only_the_holder_can_refresh_a_lock() {
     let mut world = held();
     world.pass(LOCK_LIFETIME - SECOND);
     let now = world.replica(node(1)).tree().get(&path(LOCK)).unwrap().head().mtime + 119;
@@ -105,7 +105,7 @@ fn its_holder_refreshes_a_lock_and_nobody_else() {
 }
 
 #[test]
-fn whoever_has_not_seen_the_lock_for_long_enough_does_not_judge() {
+fn a_node_breaks_a_lock_only_after_observing_it_for_its_whole_lifetime() {
     let mut world = held();
     world.pass(LOCK_LIFETIME + SECOND);
     world.kill_process(node(2));
@@ -114,7 +114,7 @@ fn whoever_has_not_seen_the_lock_for_long_enough_does_not_judge() {
     world.run_until("all in sync", 30, World::all_synced);
 
     let _ = touch(&mut world, 2, 0);
-    assert!(is_held(&world), "node 2 knows the lock for a moment only");
+    assert!(is_held(&world), "node 2 has observed the lock only briefly");
 
     let _ = touch(&mut world, 3, 0);
     assert!(!is_held(&world));

@@ -1,6 +1,6 @@
-//! The tree against a model that is obviously right: a map from paths to contents.
+//! Property tests of the tree against a reference model: a map from paths to contents.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ fn is_empty(model: &Model, path: &str) -> bool {
     !model.keys().any(|other| other.strip_prefix(path).is_some_and(|rest| rest.starts_with('/')))
 }
 
-/// What the operation makes of the model; `None` if it must be refused.
+/// The model after the operation; `None` if it must be rejected.
 fn expected(model: &Model, operation: &Operation) -> Option<Model> {
     let mut next = model.clone();
     let path = operation.path().as_str();
@@ -67,13 +67,13 @@ fn renamed(model: &Model, from: &str, to: &str, no_replace: bool) -> Option<Mode
     let moved = model.get(from)?.clone();
     let target = model.get(to);
     let directory = moved.is_none();
-    let refused = to.is_empty()
+    let rejected = to.is_empty()
         || !parent_is_directory(model, to)
         || (target.is_some() && no_replace)
         || (directory && !is_empty(model, from))
         || to.strip_prefix(from).is_some_and(|rest| rest.starts_with('/'))
         || target.is_some_and(|target| target.is_none() != directory || !is_empty(model, to));
-    if refused {
+    if rejected {
         return None;
     }
     let mut next = model.clone();
@@ -117,7 +117,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
     #[test]
-    fn the_tree_does_what_the_model_does(operations in proptest::collection::vec(operations(), 1..60)) {
+    fn the_tree_matches_the_model(operations in proptest::collection::vec(operations(), 1..60)) {
         let (mut tree, mut model) = (Tree::new(), Model::new());
         for operation in &operations {
             let (version, checksum) = (tree.version(), tree.checksum());
@@ -141,7 +141,7 @@ proptest! {
     }
 
     #[test]
-    fn the_running_checksum_is_that_of_a_tree_made_of_the_same_entries(
+    fn the_incremental_checksum_equals_that_of_a_rebuilt_tree(
         operations in proptest::collection::vec(operations(), 1..60),
     ) {
         let mut tree = Tree::new();
@@ -154,11 +154,11 @@ proptest! {
     }
 
     #[test]
-    fn a_prefix_and_what_changed_since_make_the_whole(
+    fn a_prefix_and_its_delta_reproduce_the_tree(
         before in proptest::collection::vec(operations(), 1..40),
         after in proptest::collection::vec(operations(), 1..40),
     ) {
-        // given: a latecomer that stopped after the first operations
+        // given: a lagging replica that stopped after the first operations
         let mut tree = Tree::new();
         for operation in &before {
             let _ = tree.apply(1, 1, operation);
@@ -169,7 +169,7 @@ proptest! {
             removed.extend(tree.apply(2, 2, operation).ok().and_then(|effect| effect.removed));
         }
 
-        // when: it gets the entries with a later version, and what was removed
+        // when: it gets the entries with a later version, and the removals
         let changed = tree.entries().filter(|entry| entry.head().version > latecomer.version());
         let entries = changed.cloned().collect();
         let caught_up = latecomer.replaced(Replacement { root: tree.root(), entries, removed });

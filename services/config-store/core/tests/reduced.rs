@@ -1,6 +1,6 @@
 //! Two nodes, one of which is in the ring without a working replica: the other continues if no write can be lost.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -59,7 +59,7 @@ fn pair(rule: Rule) -> World {
     world
 }
 
-/// Lets time pass, while replicas leave and join the group as they want.
+/// Advances the clock; replicas leave and join the group according to `wants_group`.
 fn run(world: &mut World, millis: u32) {
     world.drain();
     for _ in 0..millis / 100 {

@@ -1,6 +1,6 @@
-//! Whole groups under random faults, many seeds: safety at every step, then liveness once it is calm.
+//! Whole groups under random faults, many seeds: safety at every step, then liveness once the faults stop.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use crate::world;
 
@@ -129,7 +129,7 @@ fn step(world: &mut World, used: &mut Vec<([u8; 16], Operation)>) {
     }
 }
 
-/// Runs a seed to its calm end. Returns (acknowledged, unknown, conflicts).
+/// Runs a seed until the group has recovered. Returns (acknowledged, unknown, conflicts).
 fn run(seed: u64, steps: usize) -> (usize, usize, usize) {
     let mut world = World::new(seed, 1 + (seed % 5) as u32);
     if !seed.is_multiple_of(3) {

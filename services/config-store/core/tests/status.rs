@@ -1,7 +1,7 @@
-//! Status stores in a group that is cut, merged and restarted: whatever was lost on the way, members of one group end
-//! up knowing the same.
+//! Status stores in a group that is partitioned, merged and restarted: despite message loss, the members of a group
+//! converge.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -16,7 +16,7 @@ fn id(number: u32) -> NodeId {
     NodeId::new(number).unwrap()
 }
 
-/// Choices that repeat with the seed (xorshift).
+/// A seeded random number generator (xorshift).
 struct Rng(u64);
 
 impl Rng {
@@ -28,7 +28,7 @@ impl Rng {
     }
 }
 
-/// Nodes in groups: each group has one order of messages, which all of its members see up to their own place.
+/// Nodes in groups: each group has one order of messages, which is delivered to all of its members.
 struct World {
     now: Instant,
     rng: Rng,
@@ -84,7 +84,7 @@ impl World {
         self.collect(node);
     }
 
-    /// What a node sends goes to the end of its group's order, or nowhere.
+    /// Appends a node's outgoing messages to its group's order, or drops them if it is in no group.
     fn collect(&mut self, node: u32) {
         while let Some(output) = self.stores.get_mut(&node).unwrap().poll_output() {
             let StatusOutput::Multicast(bytes) = output else { continue };
@@ -95,7 +95,7 @@ impl World {
         }
     }
 
-    /// Cuts the nodes into new groups. Of what was on the way in the old ones, some reaches some members, with holes.
+    /// Partitions the nodes into new groups. Messages in flight in the old ones reach only some members, with gaps.
     fn regroup(&mut self, parts: &[&[u32]]) {
         let old = std::mem::take(&mut self.groups);
         for group in old {
@@ -224,7 +224,7 @@ fn a_change_of_the_group_alone_changes_no_version() {
 }
 
 #[test]
-fn what_a_node_removed_while_it_was_away_is_removed_everywhere_when_it_is_back() {
+fn a_value_removed_during_a_partition_is_removed_everywhere_after_the_merge() {
     let mut world = World::new(4, 2);
     world.regroup(&[&[1, 2]]);
     world.publish(1, "gone", "x");
@@ -238,7 +238,7 @@ fn what_a_node_removed_while_it_was_away_is_removed_everywhere_when_it_is_back()
 }
 
 #[test]
-fn a_node_that_was_restarted_gets_the_log_back_and_the_others_keep_what_it_had_said() {
+fn a_restarted_node_recovers_the_log_and_the_others_keep_its_values() {
     let mut world = World::new(5, 3);
     world.regroup(&[&[1, 2, 3]]);
     world.publish(3, "tasklist", "[]");
@@ -260,7 +260,7 @@ fn a_node_that_was_restarted_gets_the_log_back_and_the_others_keep_what_it_had_s
     assert_eq!(world.messages(3).len(), 2);
     world.log(3, 10, "later");
     world.settle();
-    assert_eq!(world.messages(1)[0], "later", "after that the count goes on");
+    assert_eq!(world.messages(1)[0], "later", "the counter continues afterwards");
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn equal_logs_are_not_sent_again() {
 }
 
 #[test]
-fn a_newcomer_gets_the_log_from_one_member() {
+fn a_joining_node_gets_the_log_from_one_member() {
     let mut world = World::new(7, 3);
     world.regroup(&[&[1, 2]]);
     for number in 0..500 {
@@ -298,21 +298,21 @@ fn a_newcomer_gets_the_log_from_one_member() {
 }
 
 #[test]
-fn much_that_waits_goes_out_in_bounded_steps() {
+fn a_large_backlog_is_sent_in_bounded_steps() {
     let mut world = World::new(8, 2);
     for number in 0..100 {
         world.publish(1, &format!("k{number}"), &"v".repeat(VALUE_MAX));
     }
     world.regroup(&[&[1, 2]]);
-    let on_the_way: usize = world.groups[0].order.iter().map(|(_, payload)| payload.len()).sum();
-    assert!(on_the_way < 512 * 1024, "{on_the_way} bytes");
+    let in_flight: usize = world.groups[0].order.iter().map(|(_, payload)| payload.len()).sum();
+    assert!(in_flight < 512 * 1024, "{in_flight} bytes");
     world.settle();
     assert_eq!(world.versions(2, 1).len(), 100);
     world.check_equal(&[1, 2]);
 }
 
 #[test]
-fn a_store_outside_the_group_knows_its_own_and_is_online_nowhere() {
+fn a_store_outside_the_group_keeps_its_own_values_and_lists_no_members() {
     let mut world = World::new(9, 1);
     world.publish(1, "a", "x");
     world.log(1, 5, "alone");
@@ -367,7 +367,7 @@ fn run(seed: u64) {
 }
 
 #[test]
-fn after_any_history_of_losses_and_partitions_a_whole_group_knows_the_same() {
+fn a_group_converges_after_any_sequence_of_losses_and_partitions() {
     for seed in 1..=200 {
         run(seed);
     }

@@ -1,6 +1,6 @@
 //! Synchronization when members join, leave, stall and diverge: which transfers happen, and which data is kept.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use crate::world;
 
@@ -20,12 +20,12 @@ pub(crate) fn synced(count: u32) -> World {
     world
 }
 
-pub(crate) fn apart(world: &mut World, parts: &[&[u32]]) {
+pub(crate) fn partition_into(world: &mut World, parts: &[&[u32]]) {
     let parts: Vec<Vec<_>> = parts.iter().map(|part| part.iter().copied().map(node).collect()).collect();
     world.partition(&parts);
 }
 
-pub(crate) fn together_again(world: &mut World) {
+pub(crate) fn heal_partition(world: &mut World) {
     let all = world.ids();
     world.partition(&[all]);
     world.run_until("all in sync", 20, |world| world.all_synced() && world.same_trees());
@@ -45,10 +45,10 @@ fn a_node_that_missed_a_few_writes_gets_only_those() {
     write(&mut world, 1, 200, 1000);
 
     // when: node 3 misses three writes
-    apart(&mut world, &[&[1, 2], &[3]]);
+    partition_into(&mut world, &[&[1, 2], &[3]]);
     world.run_until("in sync", 5, |world| world.replica(node(1)).state() == State::Synced);
     write(&mut world, 1, 3, 500);
-    together_again(&mut world);
+    heal_partition(&mut world);
 
     // then
     let stats = *world.replica(node(3)).stats();
@@ -64,7 +64,7 @@ fn an_empty_node_adopts_everything_in_pieces() {
     world.power_off(node(3));
     world.machines.get_mut(&node(3)).unwrap().disk.clear();
     world.start_process(node(3));
-    together_again(&mut world);
+    heal_partition(&mut world);
     assert!(world.replica(node(3)).stats().transfer_bytes_received > 3_000_000);
     assert_eq!(world.replica(node(3)).tree().entry_count(), 30);
 }
@@ -74,7 +74,7 @@ fn a_node_that_is_further_behind_than_the_log_compares_by_index() {
     // given: 2000 files that all have
     let mut world = synced(3);
     write(&mut world, 1, 2000, 100);
-    apart(&mut world, &[&[1, 2], &[3]]);
+    partition_into(&mut world, &[&[1, 2], &[3]]);
     world.run_until("in sync", 5, |world| world.replica(node(1)).state() == State::Synced);
 
     // when: more versions pass than the log keeps, all of one file
@@ -84,7 +84,7 @@ fn a_node_that_is_further_behind_than_the_log_compares_by_index() {
         }
         world.drain();
     }
-    together_again(&mut world);
+    heal_partition(&mut world);
 
     // then: one entry was sent, and the log
     let stats = *world.replica(node(3)).stats();
@@ -98,14 +98,14 @@ fn a_node_that_is_further_behind_than_the_log_compares_by_index() {
 }
 
 #[test]
-fn what_a_minority_had_applied_is_kept_as_a_conflict_copy_and_nothing_else_is_touched() {
+fn a_minoritys_writes_are_kept_as_a_conflict_copy_and_other_entries_are_unchanged() {
     // given: node 1 applied and stored a write that no other node received
     let mut world = synced(3);
     write(&mut world, 2, 50, 1000);
     world.cut_off = true;
     let lost = world.put(node(1), "mine", b"work of an hour");
     world.drain_alone(node(1));
-    apart(&mut world, &[&[1], &[2, 3]]);
+    partition_into(&mut world, &[&[1], &[2, 3]]);
     world.run_until("in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
     world.put(node(2), "f7", b"theirs");
     world.drain();
@@ -114,7 +114,7 @@ fn what_a_minority_had_applied_is_kept_as_a_conflict_copy_and_nothing_else_is_to
     world.start_process(node(1));
 
     // when
-    together_again(&mut world);
+    heal_partition(&mut world);
 
     // then
     assert_eq!(world.checks.reply_of(lost), None, "its process has died");
@@ -138,39 +138,39 @@ fn an_inode_that_was_a_file_in_the_lost_history_may_be_a_directory_in_the_one_th
     world.cut_off = true;
     world.put(node(1), "f", b"content");
     world.drain_alone(node(1));
-    apart(&mut world, &[&[1], &[2, 3]]);
+    partition_into(&mut world, &[&[1], &[2, 3]]);
     world.run_until("in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
     let id = world.fresh_id();
     world.request(node(2), id, Operation::Mkdir { path: "d".parse().unwrap() }, Duration::from_secs(5));
     world.drain();
-    together_again(&mut world);
+    heal_partition(&mut world);
 
     // when
     world.power_off(node(1));
     world.start_process(node(1));
 
     // then: its disk can be loaded
-    together_again(&mut world);
+    heal_partition(&mut world);
     assert!(world.replica(node(1)).tree().entry(2).unwrap().is_directory());
 }
 
 #[test]
-fn a_request_lost_with_a_minority_happens_in_the_history_that_won() {
+fn a_request_lost_with_a_minority_is_applied_in_the_winning_history() {
     let mut world = synced(3);
     world.cut_off = true;
     let handle = world.put(node(1), "mine", b"work");
     world.drain_alone(node(1));
-    apart(&mut world, &[&[1], &[2, 3]]);
+    partition_into(&mut world, &[&[1], &[2, 3]]);
     world.run_until("in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
     world.put(node(2), "theirs", b"x");
     world.drain();
-    together_again(&mut world);
+    heal_partition(&mut world);
     assert_eq!(world.checks.reply_of(handle).unwrap().as_ref().unwrap().version, 3);
     assert_eq!(world.content(node(2), "mine").as_deref(), Some(&b"work"[..]));
 }
 
 #[test]
-fn a_process_that_restarts_in_a_healthy_ring_comes_back_by_itself() {
+fn a_process_that_restarts_in_a_healthy_ring_rejoins_automatically() {
     let mut world = synced(3);
     write(&mut world, 1, 10, 100);
     world.kill_process(node(2));
@@ -181,7 +181,7 @@ fn a_process_that_restarts_in_a_healthy_ring_comes_back_by_itself() {
 }
 
 #[test]
-fn a_stopped_process_is_left_out_and_taken_in_again_when_it_wakes_up() {
+fn a_stopped_process_is_excluded_and_rejoins_when_it_resumes() {
     // given: node 2's process is stopped, and the group changes
     let mut world = synced(5);
     world.machines.get_mut(&node(2)).unwrap().stopped = true;
@@ -189,7 +189,7 @@ fn a_stopped_process_is_left_out_and_taken_in_again_when_it_wakes_up() {
 
     // when: the other three have the votes
     let others = |world: &World| [1, 3, 4].iter().all(|id| world.replica(node(*id)).state() == State::Synced);
-    world.run_until("the others go on", 10, others);
+    world.run_until("the others continue", 10, others);
     let handle = world.put(node(1), "f", b"x");
     world.drain();
 
@@ -202,7 +202,7 @@ fn a_stopped_process_is_left_out_and_taken_in_again_when_it_wakes_up() {
 }
 
 #[test]
-fn a_disk_that_hangs_stops_nobody_but_its_own_node() {
+fn a_hung_disk_blocks_only_its_own_node() {
     // given: the disk of node 2 hangs, and the group changes
     let mut world = synced(5);
     world.machines.get_mut(&node(2)).unwrap().disk_hangs = true;
@@ -212,7 +212,7 @@ fn a_disk_that_hangs_stops_nobody_but_its_own_node() {
         change(&mut world, node(5));
 
         // when: time passes, and the node would request round after round
-        world.run_until("the others go on", seconds, others);
+        world.run_until("the others continue", seconds, others);
         for _ in 0..30 {
             world.pass(Duration::from_secs(1));
             world.drain();
@@ -229,7 +229,7 @@ fn a_disk_that_hangs_stops_nobody_but_its_own_node() {
 }
 
 #[test]
-fn a_node_that_was_upgraded_to_an_incompatible_version_stays_behind_and_the_others_go_on() {
+fn a_node_with_an_incompatible_version_is_excluded_and_the_others_continue() {
     // given: node 3 restarts with an incompatible message format
     let mut world = synced(3);
     world.kill_process(node(3));
@@ -238,18 +238,18 @@ fn a_node_that_was_upgraded_to_an_incompatible_version_stays_behind_and_the_othe
 
     // when
     let others = |world: &World| [1, 2].iter().all(|id| world.replica(node(*id)).state() == State::Synced);
-    world.run_until("the others go on", 20, others);
+    world.run_until("the others continue", 20, others);
     let handle = world.put(node(1), "f", b"x");
     world.drain();
 
-    // then: each side knows why
+    // then: each side reports the cause
     assert!(world.checks.reply_of(handle).unwrap().is_ok());
     assert_ne!(world.replica(node(3)).state(), State::Synced);
     assert_eq!(world.content(node(3), "f"), None);
     assert!(world.replica(node(3)).incompatible().contains_key(&node(1)));
     assert!(world.replica(node(1)).incompatible().contains_key(&node(3)));
 
-    // and it comes back with the version of the others
+    // and it rejoins once it runs the others' version
     world.kill_process(node(3));
     world.machines.get_mut(&node(3)).unwrap().upgraded = false;
     world.start_process(node(3));
@@ -257,16 +257,16 @@ fn a_node_that_was_upgraded_to_an_incompatible_version_stays_behind_and_the_othe
 }
 
 #[test]
-fn the_lowest_node_is_missed_no_more_than_any_other() {
+fn the_others_continue_without_the_lowest_node() {
     let mut world = synced(5);
     world.machines.get_mut(&node(1)).unwrap().stopped = true;
     world.kill_process(node(5));
     let others = |world: &World| [2, 3, 4].iter().all(|id| world.replica(node(*id)).state() == State::Synced);
-    world.run_until("the others go on", 10, others);
+    world.run_until("the others continue", 10, others);
 }
 
 #[test]
-fn a_node_without_its_quorum_service_holds_nobody_up() {
+fn a_node_without_its_quorum_service_does_not_block_the_others() {
     // given: the lowest node never receives a quorum view
     let mut world = World::new(3, 3);
     world.machines.get_mut(&node(1)).unwrap().view = None;
@@ -275,23 +275,23 @@ fn a_node_without_its_quorum_service_holds_nobody_up() {
     let others = |world: &World| [2, 3].iter().all(|id| world.replica(node(*id)).state() == State::Synced);
     world.run_until("the others are in sync", 5, others);
     let handle = world.put(node(2), "f", b"x");
-    let refused = world.put(node(1), "g", b"y");
+    let rejected = world.put(node(1), "g", b"y");
     world.drain();
 
-    // then: it follows, and takes no writes of its own
+    // then: it follows, but rejects local writes
     assert!(world.checks.reply_of(handle).unwrap().is_ok());
     assert_eq!(world.content(node(1), "f").as_deref(), Some(&b"x"[..]));
-    assert!(matches!(world.checks.reply_of(refused), Some(Err(RequestError::NotQuorate(_)))));
+    assert!(matches!(world.checks.reply_of(rejected), Some(Err(RequestError::NotQuorate(_)))));
 }
 
 #[test]
-fn replicas_of_a_minority_stay_as_they_are() {
+fn replicas_of_a_minority_remain_unchanged() {
     let mut world = synced(5);
     world.cut_off = true;
     world.put(node(1), "f", b"x");
     world.drain_alone(node(1));
-    apart(&mut world, &[&[1], &[2], &[3, 4, 5]]);
-    apart(&mut world, &[&[1, 2], &[3, 4, 5]]);
+    partition_into(&mut world, &[&[1], &[2], &[3, 4, 5]]);
+    partition_into(&mut world, &[&[1, 2], &[3, 4, 5]]);
     world.run_until("majority in sync", 5, |world| world.replica(node(3)).state() == State::Synced);
     let versions = [1, 2].map(|id| world.replica(node(id)).tree().version());
     assert_eq!(versions, [2, 1]);
@@ -319,8 +319,8 @@ fn an_operation_that_one_replica_cannot_read_costs_it_one_round() {
 }
 
 #[test]
-fn a_replica_that_silently_diverged_is_found_at_once_and_repaired() {
-    // given: one byte of a write changes on its way into node 3
+fn silent_divergence_is_detected_immediately_and_repaired() {
+    // given: one byte of a write is corrupted in transit to node 3
     let mut world = synced(3);
     write(&mut world, 1, 20, 100);
     world.checks.skip_history_checks = true;
@@ -354,7 +354,7 @@ fn merged_after_override(level: Level) -> World {
     world.machines.get_mut(&node(3)).unwrap().level = Some(level);
     world.start_process(node(3));
     world.run_until("in sync", 20, World::all_synced);
-    apart(&mut world, &[&[1], &[2, 3]]);
+    partition_into(&mut world, &[&[1], &[2, 3]]);
     world.run_until("in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
     let ring = world.components[0].ring;
     let votes = [(node(1), 1)].into();
@@ -378,9 +378,9 @@ fn merged_after_override(level: Level) -> World {
     assert!(world.checks.reply_of(forced).unwrap().is_ok());
 
     // when: the others are in a later ring, and all meet
-    apart(&mut world, &[&[1], &[2, 3]]);
+    partition_into(&mut world, &[&[1], &[2, 3]]);
     world.run_until("in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
-    together_again(&mut world);
+    heal_partition(&mut world);
     world
 }
 
@@ -410,12 +410,12 @@ fn with_a_qdevice_an_override_does_not_give_up_a_node_that_leaves_later() {
     // given: nodes 1 and 2 continue without node 3
     let is_synced = |world: &World| world.replica(node(2)).state() == State::Synced;
     let mut world = synced(3);
-    apart(&mut world, &[&[1, 2], &[3]]);
+    partition_into(&mut world, &[&[1, 2], &[3]]);
     override_with_device(&mut world, 4, 1);
     world.run_until("the override is active", 5, is_synced);
 
     // when: node 2 is alone and gets the vote after a gap, in which node 1 may have written
-    apart(&mut world, &[&[2], &[1], &[3]]);
+    partition_into(&mut world, &[&[2], &[1], &[3]]);
     override_with_device(&mut world, 4, 2);
 
     // then: it waits until the operator gives up node 1 too
@@ -433,7 +433,7 @@ fn a_write_under_an_override_survives_idle_nodes_in_a_later_ring() {
 }
 
 #[test]
-fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
+fn below_level_3_an_override_can_lose_an_acknowledged_write_and_resets_watchers() {
     // With a member below level 3, all rank by epoch.
     let world = merged_after_override(Level::new(2).unwrap());
     assert_eq!(world.content(node(1), "forced"), None);
@@ -481,7 +481,7 @@ fn merged_after_local_conf(rings: [&[u32]; 2], writers: &[u32], evidence: Eviden
     let mut world = synced(5);
     write(&mut world, 3, 3, 10);
     world.checks.skip_invariants = true;
-    apart(&mut world, &rings);
+    partition_into(&mut world, &rings);
     let ring = world.machines[&node(1)].view.as_ref().unwrap().ring;
     if evidence == Evidence::BeforeRound {
         world.input(node(2), Input::LocalOverride(Some((ring, FIRST_EDIT))));
@@ -513,7 +513,7 @@ fn merged_after_local_conf(rings: [&[u32]; 2], writers: &[u32], evidence: Eviden
     for id in world.ids() {
         world.start_process(id);
     }
-    together_again(&mut world);
+    heal_partition(&mut world);
     world
 }
 
@@ -568,7 +568,7 @@ pub(crate) fn under_local_conf() -> World {
     let mkdir = Operation::Mkdir { path: "ha".parse().unwrap() };
     world.request(node(1), world.fresh_id(), mkdir, Duration::from_secs(20));
     write(&mut world, 1, 3, 10);
-    apart(&mut world, &[&[1, 2, 3]]);
+    partition_into(&mut world, &[&[1, 2, 3]]);
     detect_edit(&mut world, &[1, 2, 3], FIRST_EDIT);
     world.run_until("all in sync", 5, World::all_synced);
     world
@@ -589,20 +589,20 @@ fn an_uncommitted_first_write_under_a_local_corosync_conf_undoes_no_ha_write() {
 
         // when: the others acknowledge an HA write without it
         let is_synced = |world: &World| world.replica(node(1)).state() == State::Synced;
-        apart(&mut world, &[&[1, 2], &[3]]);
+        partition_into(&mut world, &[&[1, 2], &[3]]);
         detect_edit(&mut world, &[1, 2], FIRST_EDIT);
         world.run_until("two in sync", 5, is_synced);
         assert_eq!(world.content(node(1), "uncommitted"), None);
         if stored_by == Some(1) {
             store_local_conf(&mut world, 1);
             world.drain();
-            apart(&mut world, &[&[1, 2], &[3]]);
+            partition_into(&mut world, &[&[1, 2], &[3]]);
             world.run_until("an epoch under the stored file", 5, is_synced);
         }
         let status = world.put(node(1), "ha/manager_status", b"x");
         world.drain();
         assert!(world.checks.reply_of(status).unwrap().is_ok());
-        together_again(&mut world);
+        heal_partition(&mut world);
 
         // then
         assert!(world.content(node(3), "ha/manager_status").is_some(), "stored by {stored_by:?}");
@@ -617,7 +617,7 @@ fn a_second_edit_of_the_local_corosync_conf_outranks_the_first() {
         let mut world = under_local_conf();
         write(&mut world, 1, 1, 20);
         world.checks.skip_invariants = true;
-        apart(&mut world, &rings);
+        partition_into(&mut world, &rings);
         let view = world.machines.get_mut(&node(1)).unwrap().view.as_mut().unwrap();
         (view.quorate, view.expected_votes, view.quorum) = (true, 5, 3);
         view.votes.insert(node(1), 3);
@@ -632,7 +632,7 @@ fn a_second_edit_of_the_local_corosync_conf_outranks_the_first() {
         world.run_until("all writes are committed", 5, |world| {
             world.ids().into_iter().all(|id| world.replica(id).pending_requests() == 0)
         });
-        together_again(&mut world);
+        heal_partition(&mut world);
 
         // then
         let kept = ["by1", "by2", "by3"].map(|path| world.content(node(3), path).is_some());
@@ -657,7 +657,7 @@ fn one_write_survives_a_restart_if_no_member_has_reported_why_its_half_is_quorat
     let mut world = synced(4);
     write(&mut world, 1, 3, 10);
     world.checks.skip_invariants = true;
-    apart(&mut world, &[&[1, 2], &[3, 4]]);
+    partition_into(&mut world, &[&[1, 2], &[3, 4]]);
     for machine in world.machines.values_mut() {
         let view = machine.view.as_mut().unwrap();
         (view.quorate, view.expected_votes, view.quorum) = (true, 2, 2);
@@ -675,7 +675,7 @@ fn two_quorate_halves() -> World {
     let mut world = synced(4);
     write(&mut world, 1, 3, 10);
     world.checks.skip_invariants = true;
-    apart(&mut world, &[&[1, 2], &[3, 4]]);
+    partition_into(&mut world, &[&[1, 2], &[3, 4]]);
     for machine in world.machines.values_mut() {
         let view = machine.view.as_mut().unwrap();
         (view.quorate, view.expected_votes, view.quorum) = (true, 2, 2);
@@ -693,7 +693,7 @@ pub(crate) fn restart_all(world: &mut World) {
     for id in world.ids() {
         world.start_process(id);
     }
-    together_again(world);
+    heal_partition(world);
 }
 
 #[test]
@@ -723,7 +723,7 @@ fn after_a_long_absence(first: &str) -> World {
     write(&mut world, 1, 3, 10);
     world.checks.skip_invariants = true;
     for index in 0..=EPOCHS_MAX {
-        apart(&mut world, &[&[1], &[2, 3]]);
+        partition_into(&mut world, &[&[1], &[2, 3]]);
         world.run_until("two in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
         world.put(node(2), if index == 0 { first } else { "ha/manager_status" }, b"x");
         world.run_until("a response", 5, |world| world.replica(node(2)).pending_requests() == 0);
@@ -739,7 +739,7 @@ fn a_fork_that_is_older_than_the_epoch_table_is_decided_in_either_order_of_epoch
             [("by1", "by2", [true, false]), ("ha/manager_status", "by2", [false, true])]
         {
             let mut world = after_a_long_absence(by_majority);
-            apart(&mut world, &rings);
+            partition_into(&mut world, &rings);
             let view = world.machines.get_mut(&node(1)).unwrap().view.as_mut().unwrap();
             (view.quorate, view.expected_votes, view.quorum, view.is_overridden) = (true, 1, 1, true);
             world.run_until("both sides in sync", 5, World::all_synced);
@@ -762,13 +762,13 @@ fn an_override_wins_after_a_long_absence_although_its_node_has_no_anchor_at_the_
     };
     let flap = |world: &mut World, count: usize| {
         for _ in 0..count {
-            apart(world, &[&[1], &[2, 3, 4, 5]]);
+            partition_into(world, &[&[1], &[2, 3, 4, 5]]);
             world.run_until("four in sync", 5, |world| world.replica(node(3)).state() == State::Synced);
             commit(world, 3, "ha/manager_status");
         }
     };
     let force = |world: &mut World, minority: &[u32], majority: &[u32]| {
-        apart(world, &[minority, majority]);
+        partition_into(world, &[minority, majority]);
         let votes = minority.len() as u32;
         for id in minority {
             let view = world.machines.get_mut(&node(*id)).unwrap().view.as_mut().unwrap();
@@ -800,7 +800,7 @@ fn an_override_wins_after_a_long_absence_although_its_node_has_no_anchor_at_the_
 #[test]
 fn a_replica_that_missed_more_epochs_than_the_table_holds_is_only_stale() {
     let mut world = after_a_long_absence("ha/manager_status");
-    together_again(&mut world);
+    heal_partition(&mut world);
     assert!(world.content(node(1), "ha/manager_status").is_some());
     assert_eq!(world.checks.conflicts, 0);
 }
@@ -809,7 +809,7 @@ fn a_replica_that_missed_more_epochs_than_the_table_holds_is_only_stale() {
 fn only_a_users_write_waits_for_the_lineage() {
     for (path, pending) in [("ha/manager_status", 0), ("by1", 1)] {
         let mut world = under_local_conf();
-        apart(&mut world, &[&[1, 2], &[3]]);
+        partition_into(&mut world, &[&[1, 2], &[3]]);
         detect_edit(&mut world, &[1, 2], FIRST_EDIT);
         world.run_until("two in sync", 5, |world| world.replica(node(1)).state() == State::Synced);
         let before = world.replica(node(1)).tree().version();
@@ -835,7 +835,7 @@ fn batches_of_a_write(world: &mut World, id: u32) -> u64 {
 fn only_the_first_write_of_an_epoch_that_may_have_forked_needs_a_second_batch() {
     for (is_edited, expected) in [(false, [1, 1]), (true, [2, 1])] {
         let mut world = synced(3);
-        apart(&mut world, &[&[1, 2], &[3]]);
+        partition_into(&mut world, &[&[1, 2], &[3]]);
         if is_edited {
             detect_edit(&mut world, &[1, 2], FIRST_EDIT);
         }
@@ -862,7 +862,7 @@ fn a_starter_that_missed_last_man_standing_does_not_lead_the_others_past_the_las
     let shrinking: [(&[&[u32]], &[u32]); 2] =
         [(&[&[1, 2], &[3, 4, 5]], &[3, 4, 5]), (&[&[1, 2], &[3], &[4, 5]], &[4, 5])];
     for (rings, last_men) in shrinking {
-        apart(&mut world, rings);
+        partition_into(&mut world, rings);
         last_men_expect(&mut world, last_men, 3);
         world.run_until("the last men in sync", 5, |world| world.replica(node(4)).state() == State::Synced);
     }
@@ -871,19 +871,19 @@ fn a_starter_that_missed_last_man_standing_does_not_lead_the_others_past_the_las
     assert!(world.checks.reply_of(last).unwrap().is_ok());
 
     // when: three of five meet, of whom only node 3 knows of the option, and node 1 starts the round
-    apart(&mut world, &[&[1, 2, 3], &[4], &[5]]);
+    partition_into(&mut world, &[&[1, 2, 3], &[4], &[5]]);
     last_men_expect(&mut world, &[3], 5);
     let stale = world.put(node(1), "stale", b"x");
-    world.run_until("an answer", 30, |world| world.checks.reply_of(stale).is_some());
+    world.run_until("a response", 30, |world| world.checks.reply_of(stale).is_some());
 
     // then
     assert!(world.checks.reply_of(stale).unwrap().is_err());
-    together_again(&mut world);
+    heal_partition(&mut world);
     assert_eq!(world.content(node(1), "last").as_deref(), Some(&b"x"[..]));
 }
 
 #[test]
-fn what_a_cluster_node_writes_stand_alone_never_wins_over_the_cluster() {
+fn standalone_writes_of_a_cluster_node_never_win_over_the_cluster() {
     // given
     let mut world = synced(3);
     write(&mut world, 2, 3, 10);
@@ -901,7 +901,7 @@ fn what_a_cluster_node_writes_stand_alone_never_wins_over_the_cluster() {
     }
     world.checks.skip_history_checks = true;
     world.input(node(1), Input::LocalMode(false));
-    together_again(&mut world);
+    heal_partition(&mut world);
 
     // then
     assert_eq!(world.content(node(1), "local"), None);
@@ -932,14 +932,18 @@ fn a_separated_node_keeps_its_tree_and_forgets_the_epochs_of_its_cluster() {
     assert_eq!(world.replica(node(1)).epoch(), Epoch::LOCAL);
     assert_eq!(world.content(node(1), "f0").as_deref(), Some(&[0; 10][..]));
     let history = world.replica(node(1)).file_history();
-    assert_eq!(history.versions(&path("f2"), u64::MAX).count(), 0, "what was removed is not known any more");
+    assert_eq!(
+        history.versions(&path("f2"), u64::MAX).count(),
+        0,
+        "the history of removed files is discarded"
+    );
 
     // and in a cluster its unrelated history loses: all its files go into a conflict copy. The checker supports one history
     // only.
     world.checks.skip_invariants = true;
     world.run_until("the others are in sync", 20, |world| world.replica(node(2)).state() == State::Synced);
     write(&mut world, 2, 1, 20);
-    together_again(&mut world);
+    heal_partition(&mut world);
     assert_eq!(world.content(node(1), "f0").map(|content| content.len()), Some(20));
     assert!(world.conflict_keys(node(1)) > 3);
 }
@@ -958,7 +962,7 @@ fn only_a_stand_alone_replica_can_be_separated() {
 fn a_stand_alone_tree_becomes_the_clusters_first_tree() {
     // given: node 1 was stand-alone, the others are new
     let mut world = World::new(5, 3);
-    apart(&mut world, &[]);
+    partition_into(&mut world, &[]);
     world.input(node(1), Input::LocalMode(true));
     for name in ["a", "b"] {
         world.put(node(1), name, b"x");
@@ -968,7 +972,7 @@ fn a_stand_alone_tree_becomes_the_clusters_first_tree() {
 
     // when
     world.input(node(1), Input::LocalMode(false));
-    together_again(&mut world);
+    heal_partition(&mut world);
 
     // then
     assert_eq!(world.content(node(3), "b").as_deref(), Some(&b"x"[..]));
@@ -976,7 +980,7 @@ fn a_stand_alone_tree_becomes_the_clusters_first_tree() {
 }
 
 #[test]
-fn a_watch_resumes_where_it_was_on_another_node() {
+fn a_watch_resumes_at_its_version_on_another_node() {
     let mut world = synced(3);
     write(&mut world, 1, 5, 10);
     let changes = world.replica(node(3)).changes_since(3).unwrap();
@@ -986,7 +990,7 @@ fn a_watch_resumes_where_it_was_on_another_node() {
 }
 
 #[test]
-fn watchers_see_only_what_can_no_longer_be_lost() {
+fn watchers_see_only_committed_changes() {
     let mut world = synced(3);
     world.put(node(1), "f", b"x");
     world.drain_but(|_, _| true);
@@ -1000,7 +1004,7 @@ fn watchers_see_only_what_can_no_longer_be_lost() {
 }
 
 #[test]
-fn damaged_messages_never_end_a_replica() {
+fn corrupt_messages_never_crash_a_replica() {
     for seed in 0..200 {
         let mut world = World::new(seed, 3);
         world.checks.skip_invariants = true;
@@ -1030,11 +1034,11 @@ fn damaged_messages_never_end_a_replica() {
 }
 
 #[test]
-fn disks_that_are_slower_than_a_round_is_patient_get_into_an_epoch() {
+fn replicas_with_disks_slower_than_the_round_timeout_enter_an_epoch() {
     for slow in [vec![node(1), node(2), node(3)], vec![node(3)]] {
         // given: a new ring
         let mut world = synced(3);
-        apart(&mut world, &[&[1, 2, 3]]);
+        partition_into(&mut world, &[&[1, 2, 3]]);
 
         // when: for two minutes each batch takes these disks seven seconds
         let mut tenths = [0_u32; 3];

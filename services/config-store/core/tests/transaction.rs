@@ -1,6 +1,6 @@
-//! Transactions on their way through the group: large ones, repeated ones, and replicas that come late.
+//! Replication of transactions: large ones, retries, and lagging replicas.
 
-#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use crate::world;
 
@@ -20,7 +20,7 @@ fn put(text: &str, content: Vec<u8>) -> Operation {
     Operation::Put { path: path(text), expect: Expect::Any, content: Bytes::from(content) }
 }
 
-fn together(operations: Vec<Operation>) -> Operation {
+fn transaction(operations: Vec<Operation>) -> Operation {
     Operation::Transaction(Transaction::new(operations).unwrap())
 }
 
@@ -31,9 +31,9 @@ fn synced(count: u32) -> World {
 }
 
 #[test]
-fn one_of_four_mebibytes_travels_in_parts_and_is_performed_once_however_often_it_is_sent() {
+fn a_four_mebibyte_transaction_is_sent_in_parts_and_applied_once_despite_retries() {
     let mut world = synced(3);
-    let operation = together((0..4).map(|at| put(&format!("f{at}"), vec![at; 1 << 20])).collect());
+    let operation = transaction((0..4).map(|at| put(&format!("f{at}"), vec![at; 1 << 20])).collect());
     let id = world.fresh_id();
     let timeout = Duration::from_secs(20);
     let first = world.request(node(1), id, operation.clone(), timeout);
@@ -49,15 +49,15 @@ fn one_of_four_mebibytes_travels_in_parts_and_is_performed_once_however_often_it
 }
 
 #[test]
-fn a_refused_one_changes_nothing_anywhere_and_names_its_operation() {
+fn a_rejected_transaction_changes_nothing_and_names_the_failed_operation() {
     let mut world = synced(3);
     let check = Operation::Check { path: path("needed"), expect: Expect::Present };
-    let operation = together(vec![put("a", vec![1]), put("b", vec![2]), check]);
+    let operation = transaction(vec![put("a", vec![1]), put("b", vec![2]), check]);
     let id = world.fresh_id();
     let handle = world.request(node(1), id, operation, Duration::from_secs(20));
     world.drain();
 
-    let Err(RequestError::Refused(OperationError::InTransaction { index, path, .. })) =
+    let Err(RequestError::Rejected(OperationError::InTransaction { index, path, .. })) =
         world.checks.reply_of(handle).unwrap()
     else {
         panic!("{:?}", world.checks.reply_of(handle));
@@ -67,7 +67,7 @@ fn a_refused_one_changes_nothing_anywhere_and_names_its_operation() {
 }
 
 #[test]
-fn a_latecomer_gets_all_of_it_and_learns_who_did_what() {
+fn a_lagging_replica_receives_the_whole_transaction_and_its_authorship() {
     // given: node 3 has the first content of a file
     let mut world = synced(3);
     world.put(node(1), "f", b"1");
@@ -77,7 +77,7 @@ fn a_latecomer_gets_all_of_it_and_learns_who_did_what() {
 
     // when: the others write it twice, in one step with another file
     let id = world.fresh_id();
-    let operation = together(vec![put("f", vec![b'2']), put("g", vec![b'x']), put("f", vec![b'3'])]);
+    let operation = transaction(vec![put("f", vec![b'2']), put("g", vec![b'x']), put("f", vec![b'3'])]);
     world.request(node(1), id, operation, Duration::from_secs(20));
     world.drain();
     let all = world.ids();
@@ -95,6 +95,6 @@ fn a_latecomer_gets_all_of_it_and_learns_who_did_what() {
     assert_eq!(
         known(3),
         [first, (3, VersionKind::Written, false), third],
-        "the content between never came here"
+        "the intermediate content was not transferred"
     );
 }

@@ -135,7 +135,7 @@ fn of_error(error: &Error) -> Errno {
 fn of_request(error: &RequestError) -> Errno {
     match error {
         RequestError::NotQuorate(_) => Errno::EACCES,
-        RequestError::Refused(error) => of_operation(error),
+        RequestError::Rejected(error) => of_operation(error),
         RequestError::OutcomeUnknown => Errno::EBUSY,
         RequestError::DeadlineExceeded => Errno::ETIMEDOUT,
         RequestError::Overloaded => Errno::EAGAIN,
@@ -222,7 +222,7 @@ mod tests {
             (OperationError::LockHeld { path: path(), holder: 1, mtime: 2 }, Errno::EACCES),
         ] {
             assert_eq!(operation(error.clone()), errno, "{error:?}");
-            assert_eq!(request(RequestError::Refused(error)), errno);
+            assert_eq!(request(RequestError::Rejected(error)), errno);
         }
     }
 

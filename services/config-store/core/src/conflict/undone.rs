@@ -20,7 +20,7 @@ use crate::{
 /// all nodes that lost the same changes.
 const RESOLVED: &str = "priv/quorate/conflicts";
 
-/// What a change applies to. A guest keeps its identity when its config moves.
+/// The target of a change. A guest keeps its identity when its config moves.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     File(ConfigPath),

@@ -236,8 +236,8 @@ impl History {
         }
     }
 
-    /// Takes the newest record of a path and gives all that it has. Each is past since the next one; one that says that
-    /// there is no file is so at once.
+    /// Appends the newest record of a path and returns all of its records. Each is superseded by the next; one that
+    /// records the file's absence counts as superseded immediately.
     fn append(&mut self, record: FileVersion) -> &VecDeque<Item> {
         let version = record.version;
         let items = self.items.entry(record.path.clone()).or_insert_with(|| VecDeque::with_capacity(1));

@@ -172,7 +172,7 @@ fn changes_within_a_transaction_are_recorded() {
 }
 
 #[test]
-fn a_noisy_file_loses_its_own_past_and_not_that_of_others() {
+fn a_frequently_written_file_evicts_only_its_own_history() {
     let mut node = Node::new();
     node.history.set_limits(HistoryLimits { versions_of_path: 5, ..HistoryLimits::default() });
     node.perform(put("quiet", b"1"));
@@ -183,7 +183,7 @@ fn a_noisy_file_loses_its_own_past_and_not_that_of_others() {
 }
 
 #[test]
-fn the_past_is_bounded_in_versions_and_bytes_and_the_present_is_not() {
+fn old_versions_are_bounded_in_count_and_bytes_and_current_ones_are_not() {
     let mut node = Node::new();
     node.history.set_limits(HistoryLimits { bytes: 250, versions: 9, versions_of_path: 99 });
     (0..20_u8).for_each(|number| node.perform(put(&format!("present-{number}"), &[1; 100])));

@@ -12,7 +12,7 @@ use crate::{
 };
 
 pub(super) const FORMAT: u8 = 1;
-/// What an error calls the first byte of a message.
+/// The name of a message's first byte in errors.
 pub(crate) const MESSAGE_FORMAT: &str = "message format";
 // A node of another format is not admitted to the cluster.
 const _: () = assert!(quorate_types::Protocols::OURS.newest() == FORMAT as u32);

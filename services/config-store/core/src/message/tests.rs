@@ -146,7 +146,7 @@ proptest! {
 }
 
 #[test]
-fn the_future_is_refused_by_name() {
+fn an_unknown_kind_or_format_is_rejected_and_named() {
     let mut bytes = Signed { incarnation: 1, serial: 2, message: Message::SyncRequest }.encode().to_vec();
     bytes[1] = 99;
     let unknown = WireError::Unknown { what: "message kind", value: 99 };

@@ -102,7 +102,7 @@ impl Replica {
             Ok(_) if repeated => self.stats.operations_repeated += 1,
             Ok(_) => self.stats.operations_performed += 1,
             Err(_) => {
-                self.stats.operations_refused += 1;
+                self.stats.operations_rejected += 1;
                 if [0, self.settings.node.get()].contains(&envelope.origin) {
                     self.break_old_lock(now, &envelope);
                 }

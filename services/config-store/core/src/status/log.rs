@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_restarted_within_a_second_goes_on_counting() {
+    fn a_process_that_restarted_within_a_second_continues_its_counter() {
         let mut log = ClusterLog::default();
         log.merge(entry("a", 100, 9));
         assert_eq!(log.append("a", 100, draft("x")).unwrap().uid, 10);

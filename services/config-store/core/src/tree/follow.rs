@@ -186,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whoever_follows_in_steps_of_any_size_has_the_same_tree(
+        fn a_follower_reaches_the_same_tree_with_any_step_size(
             choices in proptest::collection::vec((0u8..5, 0usize..6, 0usize..6, any::<bool>()), 1..60)
         ) {
             let names = ["a", "b", "d", "d/x", "d/e", "nodes/hp1/lxc/100.conf"];

@@ -1,4 +1,4 @@
-//! The rules of single operations, each with its answer.
+//! The rules of single operations, with their results.
 
 use bytes::{BufMut as _, Bytes};
 use sha2::{Digest as _, Sha256};
@@ -50,8 +50,8 @@ fn tree(operations: &[Operation]) -> Tree {
     tree
 }
 
-/// Asserts the refusal, and that it changed nothing.
-fn refused(tree: &mut Tree, operation: &Operation) -> OperationError {
+/// Asserts that the operation is rejected and changes nothing.
+fn rejected(tree: &mut Tree, operation: &Operation) -> OperationError {
     let before = (tree.checksum(), tree.root(), tree.byte_count());
     let error = tree.apply(2, 2000, operation).unwrap_err();
     assert_eq!((tree.checksum(), tree.root(), tree.byte_count()), before);
@@ -139,16 +139,16 @@ fn existing_names_and_missing_parents_are_rejected() {
         (rename("d", ""), OperationError::IsRoot),
         (put("", b""), OperationError::IsRoot),
     ] {
-        assert_eq!(refused(&mut tree, &operation), error, "{operation:?}");
+        assert_eq!(rejected(&mut tree, &operation), error, "{operation:?}");
     }
 }
 
 #[test]
 fn a_directory_is_removed_and_renamed_only_when_empty() {
     let mut tree = tree(&[mkdir("d"), create("d/f"), mkdir("e"), create("e/f"), mkdir("empty")]);
-    assert_eq!(refused(&mut tree, &delete("d")), OperationError::NotEmpty { path: path("d") });
-    assert_eq!(refused(&mut tree, &rename("d", "x")), OperationError::NotEmpty { path: path("d") });
-    assert_eq!(refused(&mut tree, &rename("empty", "e")), OperationError::NotEmpty { path: path("e") });
+    assert_eq!(rejected(&mut tree, &delete("d")), OperationError::NotEmpty { path: path("d") });
+    assert_eq!(rejected(&mut tree, &rename("d", "x")), OperationError::NotEmpty { path: path("d") });
+    assert_eq!(rejected(&mut tree, &rename("empty", "e")), OperationError::NotEmpty { path: path("e") });
     tree.apply(1, 1, &delete("d/f")).unwrap();
     tree.apply(1, 1, &rename("empty", "d")).unwrap();
     assert!(tree.get(&path("empty")).is_none());
@@ -169,16 +169,16 @@ fn a_rename_replaces_a_file_in_one_step_and_keeps_the_inode() {
 #[test]
 fn a_rename_never_mixes_files_and_directories() {
     let mut tree = tree(&[mkdir("d"), create("f")]);
-    assert_eq!(refused(&mut tree, &rename("f", "d")), OperationError::IsADirectory { path: path("d") });
-    assert_eq!(refused(&mut tree, &rename("d", "f")), OperationError::NotADirectory { path: path("f") });
+    assert_eq!(rejected(&mut tree, &rename("f", "d")), OperationError::IsADirectory { path: path("d") });
+    assert_eq!(rejected(&mut tree, &rename("d", "f")), OperationError::NotADirectory { path: path("f") });
     let careful = Operation::Rename { from: path("f"), to: path("f"), expect: Expect::Any, no_replace: true };
-    assert_eq!(refused(&mut tree, &careful), OperationError::AlreadyExists { path: path("f") });
+    assert_eq!(rejected(&mut tree, &careful), OperationError::AlreadyExists { path: path("f") });
 }
 
 #[test]
 fn a_directory_cannot_move_below_itself() {
     let mut tree = tree(&[mkdir("d")]);
-    let error = refused(&mut tree, &rename("d", "d/e"));
+    let error = rejected(&mut tree, &rename("d", "d/e"));
     assert_eq!(error, OperationError::IntoItself { path: path("d") });
 }
 
@@ -196,13 +196,13 @@ fn expectations_guard_an_update() {
     let changed = OperationError::Changed { path: path("f"), version: 2 };
     let missing = OperationError::NotFound { path: path("g") };
     assert_eq!(
-        refused(&mut tree, &put_if("f", Expect::Absent)),
+        rejected(&mut tree, &put_if("f", Expect::Absent)),
         OperationError::AlreadyExists { path: path("f") }
     );
-    assert_eq!(refused(&mut tree, &put_if("f", Expect::Version(1))), changed);
-    assert_eq!(refused(&mut tree, &put_if("f", Expect::Digest([0; 32]))), changed);
-    assert_eq!(refused(&mut tree, &put_if("g", Expect::Present)), missing);
-    assert_eq!(refused(&mut tree, &put_if("g", Expect::Version(2))), missing);
+    assert_eq!(rejected(&mut tree, &put_if("f", Expect::Version(1))), changed);
+    assert_eq!(rejected(&mut tree, &put_if("f", Expect::Digest([0; 32]))), changed);
+    assert_eq!(rejected(&mut tree, &put_if("g", Expect::Present)), missing);
+    assert_eq!(rejected(&mut tree, &put_if("g", Expect::Version(2))), missing);
     tree.apply(1, 1, &put_if("f", Expect::Digest(digest))).unwrap();
     tree.apply(1, 1, &put_if("f", Expect::Version(3))).unwrap();
     tree.apply(1, 1, &put_if("g", Expect::Absent)).unwrap();
@@ -225,9 +225,9 @@ fn writes_extend_with_zeros_and_truncate() {
 fn a_file_of_exactly_one_mebibyte_is_the_largest() {
     let mut tree = tree(&[put("f", &vec![1; FILE_MAX])]);
     let too_large = OperationError::FileTooLarge { path: path("f"), size: FILE_MAX + 1, max: FILE_MAX };
-    assert_eq!(refused(&mut tree, &put("f", &vec![1; FILE_MAX + 1])), too_large);
-    assert_eq!(refused(&mut tree, &write("f", FILE_MAX as u32, false, b"x")), too_large);
-    let far = refused(&mut tree, &write("f", u32::MAX, false, b"x"));
+    assert_eq!(rejected(&mut tree, &put("f", &vec![1; FILE_MAX + 1])), too_large);
+    assert_eq!(rejected(&mut tree, &write("f", FILE_MAX as u32, false, b"x")), too_large);
+    let far = rejected(&mut tree, &write("f", u32::MAX, false, b"x"));
     assert!(matches!(far, OperationError::FileTooLarge { .. }));
 }
 
@@ -239,7 +239,7 @@ fn the_total_size_limit_never_rejects_a_shrinking_write() {
         tree.apply(1, 1, &put(&format!("f{index}"), &content)).unwrap();
     }
     let full = OperationError::TreeFull { size: TREE_BYTES_MAX + 1, max: TREE_BYTES_MAX };
-    assert_eq!(refused(&mut tree, &put("g", b"x")), full);
+    assert_eq!(rejected(&mut tree, &put("g", b"x")), full);
     tree.apply(1, 1, &put("f0", b"x")).unwrap();
     tree.apply(1, 1, &put("g", b"x")).unwrap();
 }
@@ -249,31 +249,31 @@ fn a_tree_reads_its_limits_from_its_own_limits_file() {
     let mut tree = tree(&[put("limits.cfg", b"file: 2M\ntotal: 3M\nentries: 3\n")]);
     tree.apply(1, 1, &put("f", &vec![1; 2 << 20])).unwrap();
     let too_large = OperationError::FileTooLarge { path: path("f"), size: (2 << 20) + 1, max: 2 << 20 };
-    assert_eq!(refused(&mut tree, &put("f", &vec![1; (2 << 20) + 1])), too_large);
-    assert!(matches!(refused(&mut tree, &put("g", &vec![1; 1 << 20])), OperationError::TreeFull { .. }));
+    assert_eq!(rejected(&mut tree, &put("f", &vec![1; (2 << 20) + 1])), too_large);
+    assert!(matches!(rejected(&mut tree, &put("g", &vec![1; 1 << 20])), OperationError::TreeFull { .. }));
     tree.apply(1, 1, &put("g", b"x")).unwrap();
-    assert_eq!(refused(&mut tree, &create("h")), OperationError::TooManyEntries { max: 3 });
+    assert_eq!(rejected(&mut tree, &create("h")), OperationError::TooManyEntries { max: 3 });
 
-    // Whichever way it comes, one that makes no sense is refused.
+    // An invalid limits file is rejected, whichever operation produces it.
     let limits = |error: OperationError| matches!(error, OperationError::Limits(_));
-    assert!(limits(refused(&mut tree, &put("limits.cfg", b"file: much"))));
-    assert!(limits(refused(&mut tree, &write("limits.cfg", 0, false, b"f-"))));
+    assert!(limits(rejected(&mut tree, &put("limits.cfg", b"file: much"))));
+    assert!(limits(rejected(&mut tree, &write("limits.cfg", 0, false, b"f-"))));
     tree.apply(1, 1, &put("g", b"total: 1T")).unwrap();
-    assert!(limits(refused(&mut tree, &rename("g", "limits.cfg"))));
+    assert!(limits(rejected(&mut tree, &rename("g", "limits.cfg"))));
 
     let far = write("limits.cfg", u32::MAX, false, b"x");
-    assert!(matches!(refused(&mut tree, &far), OperationError::FileTooLarge { max: 4096, .. }));
+    assert!(matches!(rejected(&mut tree, &far), OperationError::FileTooLarge { max: 4096, .. }));
 
-    // Too low a limit can be mended.
+    // Too low a limit can be raised again.
     tree.apply(1, 1, &put("limits.cfg", b"total: 1\n")).unwrap();
-    assert!(matches!(refused(&mut tree, &put("g", b"total: 10T")), OperationError::TreeFull { .. }));
+    assert!(matches!(rejected(&mut tree, &put("g", b"total: 10T")), OperationError::TreeFull { .. }));
     tree.apply(1, 1, &put("limits.cfg", b"total: 128M\n")).unwrap();
 
-    // What is there stays when a limit falls below it, and can shrink.
+    // Existing data is kept when a limit falls below its size, and can shrink.
     tree.apply(1, 1, &put("limits.cfg", b"file: 1M\n")).unwrap();
     tree.apply(1, 1, &put("f", &vec![2; 2 << 20])).unwrap();
     tree.apply(1, 1, &put("f", &vec![2; 3 << 19])).unwrap();
-    assert!(matches!(refused(&mut tree, &put("f", &vec![2; 2 << 20])), OperationError::FileTooLarge { .. }));
+    assert!(matches!(rejected(&mut tree, &put("f", &vec![2; 2 << 20])), OperationError::FileTooLarge { .. }));
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn the_number_of_entries_has_a_limit() {
     for index in 0..ENTRIES_MAX {
         tree.apply(1, 1, &create(&index.to_string())).unwrap();
     }
-    assert_eq!(refused(&mut tree, &create("one-more")), OperationError::TooManyEntries { max: ENTRIES_MAX });
+    assert_eq!(rejected(&mut tree, &create("one-more")), OperationError::TooManyEntries { max: ENTRIES_MAX });
     tree.apply(1, 1, &delete("0")).unwrap();
     tree.apply(1, 1, &mkdir("one-more")).unwrap();
     tree.apply(1, 1, &put("limits.cfg", b"entries: 1000000")).unwrap();
@@ -306,10 +306,10 @@ fn a_vmid_has_one_configuration_in_the_cluster() {
     let mut tree = guests();
     let owner = path("nodes/a/qemu-server/100.conf");
     let taken = OperationError::GuestExists { vmid: 100, path: owner };
-    assert_eq!(refused(&mut tree, &create("nodes/b/qemu-server/100.conf")), taken);
-    assert_eq!(refused(&mut tree, &put("nodes/b/lxc/100.conf", b"")), taken);
+    assert_eq!(rejected(&mut tree, &create("nodes/b/qemu-server/100.conf")), taken);
+    assert_eq!(rejected(&mut tree, &put("nodes/b/lxc/100.conf", b"")), taken);
     tree.apply(1, 1, &create("nodes/b/lxc/100.conf.tmp")).unwrap();
-    assert_eq!(refused(&mut tree, &rename("nodes/b/lxc/100.conf.tmp", "nodes/b/lxc/100.conf")), taken);
+    assert_eq!(rejected(&mut tree, &rename("nodes/b/lxc/100.conf.tmp", "nodes/b/lxc/100.conf")), taken);
     tree.apply(1, 1, &put("nodes/a/qemu-server/100.conf", b"name: db")).unwrap();
 }
 
@@ -339,13 +339,13 @@ fn only_the_holder_refreshes_a_lock() {
     let mut tree = tree(&[mkdir("priv"), mkdir("priv/lock"), mkdir("priv/lock/ha")]);
     let set = |mtime| Operation::SetMtime { path: path("priv/lock/ha"), mtime };
     let held = OperationError::LockHeld { path: path("priv/lock/ha"), holder: 1, mtime: 1000 };
-    assert_eq!(refused(&mut tree, &set(2000)), held, "by another node");
+    assert_eq!(rejected(&mut tree, &set(2000)), held, "by another node");
     assert_eq!(tree.apply(1, 1000, &set(0)), Err(held.clone()), "a request to break it");
-    assert_eq!(refused(&mut tree, &rename("priv/lock/ha", "priv/lock/x")), held);
+    assert_eq!(rejected(&mut tree, &rename("priv/lock/ha", "priv/lock/x")), held);
     tree.apply(1, 1000, &set(1060)).unwrap();
     assert_eq!(tree.get(&path("priv/lock/ha")).unwrap().head().mtime, 1060);
     let stale = Operation::Delete { path: path("priv/lock/ha"), expect: Expect::Version(4) };
-    assert!(matches!(refused(&mut tree, &stale), OperationError::Changed { version: 5, .. }));
+    assert!(matches!(rejected(&mut tree, &stale), OperationError::Changed { version: 5, .. }));
     tree.apply(2, 1, &delete("priv/lock/ha")).unwrap();
 }
 

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_operation_and_takes_everything_back() {
+    fn a_rejection_names_the_operation_and_rolls_back_all_changes() {
         let mut tree = guests();
         let before = tree.clone();
         let operations = vec![
@@ -213,9 +213,12 @@ mod tests {
             rename("nodes/a/qemu-server/100.conf", "nodes/b/qemu-server/100.conf"),
             check("datacenter.cfg", Expect::Present),
         ];
-        let refused = tree.transact(2, 2, &together(operations)).unwrap_err();
+        let rejected = tree.transact(2, 2, &together(operations)).unwrap_err();
         let source = Box::new(OperationError::NotFound { path: path("datacenter.cfg") });
-        assert_eq!(refused, OperationError::InTransaction { index: 2, path: path("datacenter.cfg"), source });
+        assert_eq!(
+            rejected,
+            OperationError::InTransaction { index: 2, path: path("datacenter.cfg"), source }
+        );
         same(&tree, &before);
     }
 
@@ -236,8 +239,8 @@ mod tests {
             put("nodes/a/qemu-server/101.conf", Expect::Any, "x"),
             put("nodes/b/qemu-server/101.conf", Expect::Any, "x"),
         ];
-        let refused = tree.transact(1, 1, &together(twice)).unwrap_err();
-        assert!(matches!(refused.cause(), OperationError::GuestExists { vmid: 101, .. }), "{refused}");
+        let rejected = tree.transact(1, 1, &together(twice)).unwrap_err();
+        assert!(matches!(rejected.cause(), OperationError::GuestExists { vmid: 101, .. }), "{rejected}");
         let replaced = vec![
             Operation::Delete { path: path("nodes/a/qemu-server/100.conf"), expect: Expect::Any },
             put("nodes/b/qemu-server/100.conf", Expect::Absent, "x"),
@@ -251,8 +254,8 @@ mod tests {
         ["priv", "priv/lock", "priv/lock/x"].iter().for_each(|name| drop(tree.apply(1, 9, &mkdir(name))));
         let before = tree.clone();
         let touch = Operation::SetMtime { path: path("priv/lock/x"), mtime: 99 };
-        let refused = tree.transact(2, 9, &together(vec![mkdir("d"), touch])).unwrap_err();
-        assert!(matches!(refused.cause(), OperationError::LockHeld { holder: 1, .. }), "{refused}");
+        let rejected = tree.transact(2, 9, &together(vec![mkdir("d"), touch])).unwrap_err();
+        assert!(matches!(rejected.cause(), OperationError::LockHeld { holder: 1, .. }), "{rejected}");
         same(&tree, &before);
     }
 
@@ -272,7 +275,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_transaction_does_what_its_operations_do_or_nothing(all in proptest::collection::vec(choices(), 1..20)) {
+        fn a_transaction_applies_all_of_its_operations_or_none(all in proptest::collection::vec(choices(), 1..20)) {
             let mut tree = Tree::new();
             for operations in all {
                 let (before, mut single) = (tree.clone(), tree.clone());
