@@ -225,10 +225,10 @@ pub(crate) fn detached(has_systemd: bool, unit: &[String]) -> io::Result<tokio::
 
 /// Describes an error in node.toml without its values, which only root may read.
 pub(crate) fn invalid_config(error: &quorate_daemon::node::NodeConfigError) -> String {
-    use quorate_daemon::node::NodeConfigError::Mistakes;
+    use quorate_daemon::node::NodeConfigError::Invalid;
     match error {
-        Mistakes { path, mistakes } => {
-            let keys: Vec<_> = mistakes.iter().map(|it| format!("{}: {}", it.key, it.reason)).collect();
+        Invalid { path, errors } => {
+            let keys: Vec<_> = errors.iter().map(|it| format!("{}: {}", it.key, it.reason)).collect();
             format!("{} is invalid: {}", path.display(), keys.join("; "))
         }
         _ => chain(error),

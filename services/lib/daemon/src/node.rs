@@ -14,7 +14,7 @@
 //! update_command = "apt-get -y upgrade" # default: none; see `UpdateConfig` for related keys
 //! ```
 //!
-//! A missing file means all defaults. Every mistake is reported at once, with file, key and value.
+//! A missing file means all defaults. Every error is reported at once, with file, key and value.
 
 use std::{
     fmt, io,
@@ -108,13 +108,13 @@ pub enum NodeConfigError {
         /// The parser's message.
         cause: String,
     },
-    /// Keys or values that make no sense; all of them.
-    #[error("{}", Mistakes { path, mistakes })]
-    Mistakes {
+    /// Unknown keys or invalid values; all are listed.
+    #[error("{}", KeyErrors { path, errors })]
+    Invalid {
         /// The file.
         path: PathBuf,
         /// One per wrong key, in the order of the keys' names.
-        mistakes: Vec<Mistake>,
+        errors: Vec<KeyError>,
     },
     /// `name` is not set and the host has no name that could be used instead.
     #[error("the host name '{host_name}' is not a valid node name; set 'name' in {}", path.display())]
@@ -130,7 +130,7 @@ pub enum NodeConfigError {
 
 /// A key of node.toml with what is wrong about it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mistake {
+pub struct KeyError {
     /// The key.
     pub key: String,
     /// Its value, as TOML; `...` if it may be a command.
@@ -139,14 +139,14 @@ pub struct Mistake {
     pub reason: String,
 }
 
-struct Mistakes<'a> {
+struct KeyErrors<'a> {
     path: &'a Path,
-    mistakes: &'a [Mistake],
+    errors: &'a [KeyError],
 }
 
-impl fmt::Display for Mistakes<'_> {
+impl fmt::Display for KeyErrors<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, Mistake { key, value, reason }) in self.mistakes.iter().enumerate() {
+        for (index, KeyError { key, value, reason }) in self.errors.iter().enumerate() {
             let separator = if index == 0 { "" } else { "\n" };
             write!(f, "{separator}{}: {key} = {value}: {reason}", self.path.display())?;
         }
@@ -177,7 +177,7 @@ impl NodeConfig {
     /// Reads node.toml below `root`; a missing file means all defaults.
     ///
     /// # Errors
-    /// [`NodeConfigError`], with all mistakes of the file at once.
+    /// [`NodeConfigError`], with all errors of the file at once.
     pub fn load(root: &Root) -> Result<Self, NodeConfigError> {
         let path = root.node_toml();
         let text = match std::fs::read_to_string(&path) {
@@ -266,7 +266,7 @@ impl NodeConfig {
             let line = before.matches('\n').count() + 1;
             NodeConfigError::Syntax { path: path.to_owned(), line, cause: err.message().to_owned() }
         })?;
-        let mut raw = RawConfig { table, mistakes: Vec::new() };
+        let mut raw = RawConfig { table, errors: Vec::new() };
         let name = raw.take("name", |value| match value {
             toml::Value::String(name) => name.parse::<NodeName>().map_err(|err| err.to_string()),
             _ => Err("expected a string".to_owned()),
@@ -335,7 +335,7 @@ impl NodeConfig {
 /// The table as read, and what was found wrong so far.
 pub(crate) struct RawConfig {
     table: toml::Table,
-    mistakes: Vec<Mistake>,
+    errors: Vec<KeyError>,
 }
 
 impl RawConfig {
@@ -351,7 +351,7 @@ impl RawConfig {
 
     fn refuse(&mut self, key: &str, value: Option<String>, reason: String) {
         let value = value.unwrap_or_else(|| "...".to_owned());
-        self.mistakes.push(Mistake { key: key.to_owned(), value, reason });
+        self.errors.push(KeyError { key: key.to_owned(), value, reason });
     }
 
     fn finish(mut self, path: &Path) -> Result<(), NodeConfigError> {
@@ -362,11 +362,11 @@ impl RawConfig {
             // The key may be a misspelled `update_command`.
             self.refuse(&key, None, known.to_owned());
         }
-        if self.mistakes.is_empty() {
+        if self.errors.is_empty() {
             return Ok(());
         }
-        self.mistakes.sort_by(|a, b| a.key.cmp(&b.key));
-        Err(NodeConfigError::Mistakes { path: path.to_owned(), mistakes: self.mistakes })
+        self.errors.sort_by(|a, b| a.key.cmp(&b.key));
+        Err(NodeConfigError::Invalid { path: path.to_owned(), errors: self.errors })
     }
 }
 
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn all_mistakes_are_reported_at_once_with_file_key_and_value() {
+    fn all_errors_are_reported_at_once_with_file_key_and_value() {
         let wrong =
             "name = 'a b'\naddress = 'x'\ngateway_port = 70000\ncolour = 'red'\nfurther_addresses = ['x']\n";
         let err = parse(wrong).unwrap_err();
@@ -486,7 +486,7 @@ mod tests {
 
         let read = NodeConfig::load(&Root::new(dir.path()));
 
-        assert!(!matches!(read, Err(NodeConfigError::Read { .. } | NodeConfigError::Mistakes { .. })));
+        assert!(!matches!(read, Err(NodeConfigError::Read { .. } | NodeConfigError::Invalid { .. })));
     }
 
     #[test]
