@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_not_listed_is_told_which_are() {
+    fn the_error_for_an_unlisted_node_names_the_listed_ones() {
         let error = load(TWO_NODES, "hp9").expect_err("not listed");
         assert!(error.to_string().contains("it lists hp1, hp2"), "{error}");
     }

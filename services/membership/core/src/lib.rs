@@ -9,7 +9,7 @@
 //! - [`knet`] keeps the encrypted links that the packets travel over
 //! - [`feature`] finds out what all members can do beyond corosync, such as notice a loss sooner
 //! - [`unlisted`] tracks senders whose address is not configured
-//! - [`stack`] is all of it: the only module that a driver or a simulator talks to
+//! - [`stack`] is all of it: the only module that a driver or a simulator calls
 //!
 //! Nothing in here opens a socket or a file, reads a clock, starts a thread or draws a random
 //! number of its own. The contract is the same everywhere: `handle_input(now, input)`, then

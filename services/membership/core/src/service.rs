@@ -26,7 +26,7 @@ pub const CFG: u16 = 1;
 pub const CPG: u16 = 2;
 /// quorum: takes part in synchronisation, has no messages.
 pub const QUORUM: u16 = 3;
-/// votequorum: lives in another process.
+/// votequorum: runs in another process.
 pub const VOTEQUORUM: u16 = 5;
 
 /// Feature levels: Quorate only. corosync does not know the service but still takes part in its barrier.

@@ -1,4 +1,4 @@
-//! The shapes of known holes of corosync and knet: none of them opens here. `docs/reference/security.md` says which is which.
+//! Regression tests for known vulnerabilities of corosync and knet, listed in `docs/reference/security.md`.
 
 #![allow(clippy::unwrap_used)]
 

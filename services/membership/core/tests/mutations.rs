@@ -118,7 +118,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn no_damaged_recording_stops_a_node_or_makes_it_talk(
+    fn mutated_captures_cause_no_stall_or_amplification(
         near_wrap: bool,
         packets in prop::collection::vec((any::<prop::sample::Index>(), any::<bool>(), damage(), damage(), 0u8..3), 1..60),
     ) {

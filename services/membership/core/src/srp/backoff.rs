@@ -129,7 +129,7 @@ impl Ring {
             .entry(node)
             .and_modify(|it| (it.until, it.state) = (now, QuarantineState::Waiting));
         self.clear_misses(node);
-        info!(me = %self.me, %node, "node answers probes in time again: ending its quarantine");
+        info!(me = %self.me, %node, "node responds to probes in time again: ending its quarantine");
     }
 
     /// Handles quarantined nodes that another node proposes. Recovering ones are admitted, because the members end a

@@ -147,7 +147,7 @@ pub struct Stats {
     /// Gatherings in which consensus was not reached in time.
     pub consensus_timeouts: u64,
     /// Gatherings since the ring was last operational. A high value on a node that reaches its
-    /// peers means that they do not hear it (firewall, wrong address).
+    /// peers means that they do not receive its packets (firewall, wrong address).
     pub continuous_gather: u64,
     /// Messages delivered upward.
     pub delivered: u64,

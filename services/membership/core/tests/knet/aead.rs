@@ -123,7 +123,7 @@ fn a_recent_pong_of_the_previous_process_does_not_bring_its_format_back() {
 }
 
 #[test]
-fn a_node_that_is_restored_from_a_memory_snapshot_repeats_no_nonce_and_is_heard_again() {
+fn a_node_restored_from_a_memory_snapshot_repeats_no_nonce_and_is_accepted_again() {
     let mut network = settled(encrypted(2));
     exchange(&mut network);
     exchange(&mut network);

@@ -193,7 +193,7 @@ fn replay(file: &'static [u8], me: u32, nodes: u32, crypto: &CryptoConfig) -> (V
 }
 
 #[test]
-fn our_links_take_everything_that_a_recorded_node_received() {
+fn our_links_accept_every_packet_that_a_recorded_node_received() {
     for (file, nodes, crypto) in [
         (pcap::PLAIN, 3, CryptoConfig::default()),
         (pcap::AES_OPENSSL, 3, pcap::aes256_sha256()),

@@ -55,7 +55,7 @@ fn assert_dropped(network: &mut Network, reason: Drop, from: SocketAddr, datagra
 }
 
 #[test]
-fn everything_that_does_not_fit_is_dropped_by_name() {
+fn invalid_packets_are_dropped_and_counted_by_reason() {
     let mut network = settled();
     let network = &mut network;
     let peer = address(2, 0);
@@ -163,7 +163,7 @@ fn a_pong_goes_to_the_configured_address_regardless_of_the_ping_source() {
 }
 
 #[test]
-fn encrypted_nodes_take_nothing_that_is_not_authentic() {
+fn encrypted_nodes_reject_unauthenticated_packets() {
     // given two nodes with a key
     let crypto = crate::knet::pcap::aes256_sha256();
     let mut network = Network::new(Template { crypto, ..Template::default() });

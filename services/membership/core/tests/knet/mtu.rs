@@ -29,7 +29,7 @@ fn the_mtu_is_least_at_link_up_and_that_of_the_interface_a_round_trip_later() {
 }
 
 #[test]
-fn a_path_that_is_narrower_than_the_interface_is_found_out() {
+fn a_path_mtu_below_the_interface_mtu_is_discovered() {
     for crypto in [CryptoConfig::default(), encrypted()] {
         let mut network = Network::new(Template { crypto, ..Template::default() });
         network.path_mtu.insert(0, 1280);

@@ -21,7 +21,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn no_damaged_recording_makes_the_links_panic_grow_or_talk(
+    fn mutated_captures_cause_no_panic_memory_growth_or_amplification(
         packets in prop::collection::vec(
             (any::<prop::sample::Index>(), 2u16..4, 0u8..2, prop::sample::select(&FIELDS[..]),
              prop::sample::select(&EXTREMES[..]), any::<prop::sample::Index>(), 0u8..6),

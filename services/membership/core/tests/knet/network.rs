@@ -18,7 +18,7 @@ use membership_core::{
 };
 use quorate_types::NodeId;
 
-/// One way through the network.
+/// One-way network latency.
 pub(crate) type Path = (u32, u32, u8);
 
 /// The network and its nodes.
@@ -35,7 +35,7 @@ pub(crate) struct Network {
     /// Largest size on the wire by link; the sender's kernel knows `interface_mtu` only.
     pub(crate) path_mtu: BTreeMap<u8, usize>,
     pub(crate) interface_mtu: usize,
-    /// Every so many datagrams one is lost; 0 = none.
+    /// Every n-th datagram is lost; 0 = none.
     pub(crate) lose_every: u64,
     pub(crate) datagrams: u64,
     /// Data datagrams by way.
@@ -195,7 +195,7 @@ impl Network {
         self.drain(node);
     }
 
-    /// Carries out what a node wants.
+    /// Executes a node's outputs.
     pub(crate) fn drain(&mut self, node: u32) {
         while let Some(output) = self.nodes.get_mut(&node).and_then(Links::poll_output) {
             match output {

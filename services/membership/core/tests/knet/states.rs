@@ -1,4 +1,4 @@
-//! Links and hosts that come up, go down, take over for each other, and begin again.
+//! Links and hosts that come up, go down, fail over, and restart.
 
 use std::time::Duration;
 
@@ -62,14 +62,18 @@ fn data_to_and_from_an_unreachable_host_is_dropped() {
     network.send(1, Destination::All, &packet(50, 1));
     assert_eq!(network.nodes[&1].stats().dropped(Drop::UnreachableTarget), 2);
     network.settle();
-    // when only node 2 does not hear pongs any more
+    // when only node 2 no longer receives pongs
     network.cut.insert((1, 2, 0));
     network.run(3000);
     network.cut.clear();
     network.send(1, Destination::All, &packet(50, 1));
     network.run(1);
     assert_eq!(network.take_delivered(2), []);
-    assert_eq!(network.nodes[&1].stats().sent, 0, "node 1 heard no pongs either: they answer its pings");
+    assert_eq!(
+        network.nodes[&1].stats().sent,
+        0,
+        "node 1 received no pongs either: they are replies to its pings"
+    );
 }
 
 #[test]
@@ -157,7 +161,7 @@ fn passive_prefers_the_link_of_the_higher_priority() {
 }
 
 #[test]
-fn a_node_that_begins_again_is_heard_at_once() {
+fn packets_of_a_restarted_node_are_accepted_at_once() {
     // given a node that has sent some packets, and dies
     let mut network = Network::new(Template::default());
     network.settle();
@@ -183,7 +187,7 @@ fn a_node_that_begins_again_is_heard_at_once() {
 
 #[test]
 fn forced_pings_keep_idle_hosts_up_to_date() {
-    // given node 1 that talks to node 2 only, for longer than a window
+    // given node 1 that sends to node 2 only, for longer than a window
     let mut network = Network::new(Template { nodes: 3, ..Template::default() });
     network.settle();
     network.send(1, Destination::All, &packet(20, 0));

@@ -170,12 +170,12 @@ fn nodes_with_different_keys_never_reach_each_other() {
     assert_eq!(network.nodes[&1].reachable().count(), 0);
 }
 
-/// Both nodes change their crypto, step by step and not at the same time, while they talk.
+/// Both nodes change their crypto, step by step and not at the same time, under traffic.
 fn change(from: CryptoConfig, into: &CryptoConfig) {
     let mut network = Network::new(Template { crypto: from, ..Template::default() });
     network.settle();
     let mut mark = 0;
-    let mut talk = |network: &mut Network| {
+    let mut exchange = |network: &mut Network| {
         mark += 1;
         for (node, other) in [(1, 2), (2, 1)] {
             network.send(node, Destination::All, &packet(3000, mark));
@@ -186,17 +186,17 @@ fn change(from: CryptoConfig, into: &CryptoConfig) {
     };
     for node in [1, 2] {
         network.nodes.get_mut(&node).unwrap().load_new_crypto(into).unwrap();
-        talk(&mut network);
+        exchange(&mut network);
     }
     for node in [1, 2] {
         let now = network.now;
         network.nodes.get_mut(&node).unwrap().switch_sending(now).unwrap();
         network.drain(node);
-        talk(&mut network);
+        exchange(&mut network);
     }
     for node in [1, 2] {
         network.nodes.get_mut(&node).unwrap().drop_old();
-        talk(&mut network);
+        exchange(&mut network);
     }
     assert!(!network.changes.iter().any(|(_, _, c)| matches!(c, Output::LinkChanged { .. })));
     for links in network.nodes.values() {
@@ -205,12 +205,12 @@ fn change(from: CryptoConfig, into: &CryptoConfig) {
 }
 
 #[test]
-fn keys_change_while_nodes_talk() {
+fn keys_change_under_traffic() {
     change(crypto(1), &crypto(2));
 }
 
 #[test]
-fn crypto_is_switched_on_and_off_while_nodes_talk() {
+fn crypto_is_switched_on_and_off_under_traffic() {
     change(CryptoConfig::default(), &crypto(1));
     change(crypto(1), &CryptoConfig::default());
     let hash_only = CryptoConfig { cipher: Cipher::None, hash: Hash::Sha512, key: vec![3; 128].into() };

@@ -8,7 +8,7 @@ use quorate_types::{NodeId, RingId};
 
 use super::network::{Event, Network};
 
-/// One life of a node in one regular configuration.
+/// One incarnation of a node in one regular configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct Epoch {
     pub(crate) node: NodeId,
@@ -174,7 +174,7 @@ fn after_a_gap_only_transitional_members_are_delivered(epochs: &[Epoch]) {
     for epoch in epochs {
         let Some((_, together)) = &epoch.next else { continue };
         for delivery in &epoch.transitional {
-            assert!(together.contains(&delivery.origin), "node {} hears {delivery:?}", epoch.node);
+            assert!(together.contains(&delivery.origin), "node {} delivers {delivery:?}", epoch.node);
         }
     }
 }

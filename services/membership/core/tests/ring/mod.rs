@@ -316,7 +316,7 @@ fn sequence_numbers_wrap_without_notice() {
 }
 
 #[test]
-fn node_that_leaves_is_silent_for_good() {
+fn node_that_leaves_sends_no_more_packets() {
     let mut network = settled(2, 43);
 
     network.leave(id(2));

@@ -54,8 +54,8 @@ pub(crate) struct Node {
     pub(crate) states: Vec<(Duration, StateName)>,
     timer_at: Option<Instant>,
     frozen_mail: Vec<Bytes>,
-    /// Counts the starts, so that what belonged to an earlier life is dropped.
-    life: u64,
+    /// Counts the starts, so that events of an earlier incarnation are dropped.
+    incarnation: u64,
 }
 
 /// How the network treats each datagram, in percent.
@@ -72,7 +72,7 @@ enum ScheduledKind {
     Datagram { to: NodeId, packet: Bytes },
     Timer { node: NodeId },
     Thaw { node: NodeId },
-    Stored { node: NodeId, life: u64, ring_seq: u64 },
+    Stored { node: NodeId, incarnation: u64, ring_seq: u64 },
 }
 
 struct Scheduled {
@@ -105,9 +105,9 @@ pub(crate) struct Network {
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) faults: Faults,
     pub(crate) params: Params,
-    /// Nodes hear each other if they have the same group.
+    /// Nodes can reach each other if they have the same group.
     pub(crate) groups: BTreeMap<NodeId, u32>,
-    /// The second never hears the first.
+    /// The second never receives packets from the first.
     pub(crate) deaf: BTreeSet<(NodeId, NodeId)>,
     /// Most time that storing takes, in milliseconds.
     pub(crate) store_delay: u64,
@@ -161,7 +161,7 @@ impl Network {
                     states: Vec::new(),
                     timer_at: None,
                     frozen_mail: Vec::new(),
-                    life: 0,
+                    incarnation: 0,
                 },
             );
         }
@@ -187,7 +187,7 @@ impl Network {
         assert!(!n.up);
         n.ring = Ring::new(node, params, seed);
         n.up = true;
-        n.life += 1;
+        n.incarnation += 1;
         n.frozen_until = None;
         n.frozen_mail.clear();
         n.timer_at = None;
@@ -282,13 +282,13 @@ impl Network {
                 Output::SafeUpTo { ring, seq } => n.log.push(Event::Safe(ring, seq)),
                 Output::TokenSent | Output::Confirmed { .. } => {}
                 Output::StoreRingSeq(seq) => {
-                    let life = n.life;
+                    let incarnation = n.incarnation;
                     if self.store_delay == 0 {
                         n.stored_ring_seq = seq;
                         n.ring.handle_input(now, Input::Stored { ring_seq: seq });
                     } else {
                         let at = now + Duration::from_millis(self.rng.below(self.store_delay));
-                        self.push(at, ScheduledKind::Stored { node, life, ring_seq: seq });
+                        self.push(at, ScheduledKind::Stored { node, incarnation, ring_seq: seq });
                     }
                 }
                 Output::StateChanged { to, .. } => n.states.push((now - self.start, to)),
@@ -389,9 +389,9 @@ impl Network {
                 }
             }
             ScheduledKind::Timer { node } => self.timer(node),
-            ScheduledKind::Stored { node, life, ring_seq } => {
+            ScheduledKind::Stored { node, incarnation, ring_seq } => {
                 let n = self.node(node);
-                if n.up && n.life == life {
+                if n.up && n.incarnation == incarnation {
                     n.stored_ring_seq = n.stored_ring_seq.max(ring_seq);
                     self.input(node, Input::Stored { ring_seq });
                 }
@@ -428,7 +428,7 @@ impl Network {
         }
     }
 
-    /// All nodes that are up and hear each other share one operational ring.
+    /// All nodes that are up and can reach each other share one operational ring.
     pub(crate) fn is_settled(&self) -> bool {
         self.up().iter().all(|me| {
             let peers: Vec<NodeId> =

@@ -1,4 +1,4 @@
-//! Random runs: faults and crashes first, then peace, in which everything must come right.
+//! Random runs: faults and crashes first, then a fault-free phase in which the ring must converge.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,7 +16,7 @@ const SEEDS: std::ops::Range<u64> = 0..60;
 
 struct Run {
     network: Network,
-    /// Messages handed to a node in its present life.
+    /// Messages handed to a node in its current incarnation.
     sent: BTreeMap<NodeId, Vec<Bytes>>,
     number: u64,
     /// Longest pause between two acts, in milliseconds.
@@ -127,7 +127,7 @@ impl Run {
         }
     }
 
-    fn peace(&mut self) {
+    fn converge(&mut self) {
         self.network.faults = Faults::default();
         self.network.store_delay = 0;
         self.network.heal();
@@ -148,7 +148,7 @@ impl Run {
             let own = |p: &Bytes| p.starts_with(format!("{node}/").as_bytes());
             let mut delivered = self.network.delivered(*node);
             delivered.retain(own);
-            // A node that came back may see messages of its former life.
+            // A node that came back may see messages of its previous incarnation.
             delivered.retain(|p| sent.contains(p));
             assert_eq!(&delivered, sent, "node {node} delivers all that it sent, in order");
         }
@@ -182,12 +182,12 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 #[test]
-fn random_runs_keep_all_properties_and_come_right_in_peace() {
+fn random_runs_keep_all_properties_and_converge_after_the_faults_end() {
     for seed in seeds() {
         let result = std::panic::catch_unwind(|| {
             let mut run = Run::new(seed);
             run.storm();
-            run.peace();
+            run.converge();
             if std::env::var("RING_VERBOSE").is_ok() {
                 run.summary(seed);
             }

@@ -20,7 +20,7 @@ const FLOOD: u32 = 10_000;
 const GAP: Duration = Duration::from_micros(100);
 
 /// Three nodes that are down, and all that they sent while they formed rings, exchanged messages and left.
-fn after_a_recorded_life() -> (Network, Vec<(NodeId, Bytes)>) {
+fn after_a_recorded_run() -> (Network, Vec<(NodeId, Bytes)>) {
     let mut network = Network::new(3, 1, Params::default());
     network.recorded = Some(Vec::new());
     network.start_all();
@@ -63,7 +63,7 @@ fn attack(network: &mut Network, packets: impl IntoIterator<Item = (NodeId, Byte
 
 #[test]
 fn packets_from_before_a_restart_are_not_delivered_and_do_not_disturb_the_ring() {
-    let (mut network, recorded) = after_a_recorded_life();
+    let (mut network, recorded) = after_a_recorded_run();
     network.start_all();
     network.settle(2 * SECOND);
     let ring = network.nodes[&id(1)].ring.status().ring;
@@ -75,7 +75,7 @@ fn packets_from_before_a_restart_are_not_delivered_and_do_not_disturb_the_ring()
 
 #[test]
 fn recorded_packets_of_a_node_that_is_down_do_not_make_it_a_member() {
-    let (mut network, recorded) = after_a_recorded_life();
+    let (mut network, recorded) = after_a_recorded_run();
     network.start_node(id(1));
     network.start_node(id(2));
     network.settle(2 * SECOND);

@@ -59,7 +59,7 @@ fn messages_delivered_anywhere_before_a_request_precede_its_confirmation() {
     for seed in 1..=40 {
         let mut network = Network::formed(3);
         network.join_all("g", Guarantee::Agreed);
-        network.chance = crate::stack::network::Chance::new(seed);
+        network.rng = crate::stack::network::Rng::new(seed);
         network.loss = 100;
         network.multicast(2, "written");
         network.run_until("delivered to its sender", |network| !network.messages(2).is_empty());

@@ -7,7 +7,7 @@ use membership_core::stack::{EXTERNAL_SYNC_WAIT, Input, ServiceEvent};
 use crate::stack::network::{Network, VOTEQUORUM, Votes, node, nodeinfo};
 
 /// Sender and first payload byte of each message that a service received since the last sync started.
-fn heard(network: &Network, id: u32) -> Vec<(u32, u8)> {
+fn received(network: &Network, id: u32) -> Vec<(u32, u8)> {
     let events = network.service_events(id);
     let started = events.iter().rposition(|event| matches!(event, ServiceEvent::SyncStarted { .. }));
     let message = |event: &ServiceEvent| match event {
@@ -18,10 +18,10 @@ fn heard(network: &Network, id: u32) -> Vec<(u32, u8)> {
 }
 
 #[test]
-fn every_service_hears_the_records_of_all_members_before_it_is_activated() {
+fn every_service_receives_the_records_of_all_members_before_it_is_activated() {
     let network = Network::formed(3);
     for id in 1..=3 {
-        let mut records = heard(&network, id);
+        let mut records = received(&network, id);
         records.sort_unstable();
         assert_eq!(records, [(1, 0), (1, 1), (2, 0), (2, 2), (3, 0), (3, 3)]);
         let activated = ServiceEvent::SyncActivated { ring: network.ring(id) };
@@ -32,13 +32,13 @@ fn every_service_hears_the_records_of_all_members_before_it_is_activated() {
 #[test]
 fn messages_of_a_service_come_back_in_the_same_order_everywhere() {
     let mut network = Network::formed(3);
-    let before = heard(&network, 1).len();
+    let before = received(&network, 1).len();
     for id in 1..=3 {
         let message = nodeinfo(id, 1);
         network.input(id, Input::ServiceMulticast { service: VOTEQUORUM, message });
     }
-    network.run_until("heard", |network| (1..=3).all(|id| heard(network, id).len() == before + 3));
-    let tails: Vec<_> = (1..=3).map(|id| heard(&network, id).split_off(before)).collect();
+    network.run_until("received", |network| (1..=3).all(|id| received(network, id).len() == before + 3));
+    let tails: Vec<_> = (1..=3).map(|id| received(&network, id).split_off(before)).collect();
     assert!(tails.iter().all(|tail| *tail == tails[0]), "{tails:?}");
 }
 
@@ -51,7 +51,7 @@ fn a_silent_service_delays_the_ring_by_half_a_second_only() {
     network.form(&[1, 2]);
     // two rounds: node 2 alone or not, then with node 1
     assert!(network.nodes[&2].stack.stats().external_timeouts >= 1);
-    let mut records = heard(&network, 1);
+    let mut records = received(&network, 1);
     records.sort_unstable();
     assert_eq!(records, [(1, 0), (1, 1)]);
     assert!(EXTERNAL_SYNC_WAIT <= Duration::from_millis(500));
@@ -80,7 +80,7 @@ fn a_node_without_the_service_synchronises_with_nodes_that_have_it() {
     network.start(2, Votes::Absent);
     network.form(&[1, 2]);
     assert_eq!(network.service_events(2), []);
-    assert_eq!(heard(&network, 1), [(1, 1), (1, 0)]);
+    assert_eq!(received(&network, 1), [(1, 1), (1, 0)]);
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_service_that_attaches_late_receives_the_missed_events() {
     assert_eq!(events[1..3], [message(nodeinfo(0, 0)), message(nodeinfo(1, 1))]);
     assert_eq!(events[3], ServiceEvent::SyncActivated { ring: network.ring(2) });
     // and its own response reaches the others as ordinary messages
-    network.run_until("heard", |network| heard(network, 1).contains(&(2, 2)));
+    network.run_until("received", |network| received(network, 1).contains(&(2, 2)));
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn a_lost_node_aborts_the_synchronisation_that_it_was_part_of() {
     // when node 3 dies
     network.crash(3);
     network.form(&[1, 2]);
-    // then the service hears of the end of that round before the next begins
+    // then the service is notified of the end of that round before the next begins
     let events = network.service_events(1);
     let aborted = events.iter().rposition(|event| *event == ServiceEvent::SyncAborted);
     let aborted = aborted.expect("the round was given up");

@@ -29,7 +29,7 @@ fn got(network: &Network, id: u32) -> (usize, usize) {
 }
 
 #[test]
-fn a_hint_takes_one_way_through_the_network_and_does_not_come_back() {
+fn a_hint_takes_one_hop_and_is_not_delivered_to_its_sender() {
     let mut network = joined(3);
     hint(&mut network, 2, HINT_MAX);
     network.run_for(Duration::from_micros(150));

@@ -214,7 +214,7 @@ fn requests_that_cannot_be_served_are_rejected() {
 }
 
 #[test]
-fn flow_closes_when_much_waits_and_opens_again() {
+fn flow_control_closes_under_backlog_and_reopens() {
     let mut network = Network::formed(2);
     network.join_all("g", Guarantee::Agreed);
     for _ in 0..4 {
@@ -295,7 +295,7 @@ fn messages_sent_during_synchronisation_follow_it() {
 }
 
 #[test]
-fn a_member_that_dies_in_the_middle_of_a_synchronisation_leaves_no_ghost() {
+fn a_member_that_crashes_during_synchronisation_leaves_no_stale_process() {
     let mut was_seen = Vec::new();
     for moment in 0..40 {
         // given node 3 coming back from a partition with a process

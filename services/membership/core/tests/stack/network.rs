@@ -14,7 +14,7 @@ use membership_core::{
 };
 use quorate_types::{NodeId, RingId};
 
-/// One way through the network.
+/// One-way network latency.
 const LATENCY: Duration = Duration::from_micros(100);
 /// The service number of votequorum.
 pub(crate) const VOTEQUORUM: u16 = 5;
@@ -39,7 +39,7 @@ pub(crate) struct Node {
     side: u32,
 }
 
-/// The nodes and what is on its way between them.
+/// The nodes and the datagrams in flight.
 pub(crate) struct Network {
     pub(crate) now: Instant,
     pub(crate) nodes: BTreeMap<u32, Node>,
@@ -48,17 +48,17 @@ pub(crate) struct Network {
     disks: BTreeMap<u32, u64>,
     configured: BTreeSet<NodeId>,
     net_mtu: Option<u32>,
-    /// Where the numbers of each ring begin.
+    /// Initial sequence number of each ring.
     initial_seq: u32,
-    /// Of 1000 datagrams, so many are lost.
+    /// Datagram loss rate, per mille.
     pub(crate) loss: u64,
-    pub(crate) chance: Chance,
+    pub(crate) rng: Rng,
 }
 
-/// Repeatable chance (xorshift).
-pub(crate) struct Chance(u64);
+/// A seeded random number generator (xorshift).
+pub(crate) struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
@@ -103,7 +103,7 @@ impl Network {
             net_mtu: None,
             initial_seq: 0,
             loss: 0,
-            chance: Chance::new(1),
+            rng: Rng::new(1),
         }
     }
 
@@ -161,7 +161,7 @@ impl Network {
         self.nodes.remove(&id).expect("a node that crashes was running")
     }
 
-    /// Splits the network: nodes of different sides do not hear each other.
+    /// Splits the network: nodes of different sides cannot reach each other.
     pub(crate) fn partition(&mut self, sides: &[&[u32]]) {
         for (side, members) in (0..).zip(sides) {
             for id in *members {
@@ -214,13 +214,13 @@ impl Network {
         });
         let due = self.now + LATENCY;
         for (id, _) in reached {
-            if self.chance.below(1000) >= self.loss {
+            if self.rng.below(1000) >= self.loss {
                 self.on_the_way.push_back((due, *id, packet.clone()));
             }
         }
     }
 
-    /// Goes to the next thing that happens.
+    /// Advances to the next event.
     fn step(&mut self) {
         let timer = self.nodes.iter().filter_map(|(id, node)| Some((node.stack.next_deadline()?, *id))).min();
         let arrival = self.on_the_way.front().map(|(due, ..)| *due);

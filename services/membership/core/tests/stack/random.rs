@@ -14,7 +14,7 @@ use membership_core::{
 };
 use quorate_types::RingId;
 
-use crate::stack::network::{Chance, Network, Node, Votes, events, group, member};
+use crate::stack::network::{Network, Node, Rng, Votes, events, group, member};
 
 const NODES: u32 = 4;
 const SEEDS: u64 = 100;
@@ -23,12 +23,12 @@ const ACTIONS: usize = 60;
 /// One scenario: the network and each node's current client.
 struct Scenario {
     network: Network,
-    chance: Chance,
+    rng: Rng,
     clients: BTreeMap<u32, ClientId>,
     next: u64,
-    /// Logs of all lives of all nodes, with the clients that lived in them.
+    /// Logs of crashed nodes, each with the clients of that incarnation.
     past: Vec<(Node, Vec<ClientId>)>,
-    lives: BTreeMap<u32, Vec<ClientId>>,
+    clients_since_start: BTreeMap<u32, Vec<ClientId>>,
     vanished: BTreeSet<ClientId>,
 }
 
@@ -37,11 +37,19 @@ impl Scenario {
         // half of the scenarios run across the sequence number wrap
         let initial_seq = if seed.is_multiple_of(2) { 0 } else { 0xffff_fe00 };
         let mut network = Network::new(NODES).with_initial_seq(initial_seq).form_all();
-        network.chance = Chance::new(seed + 1000);
-        let chance = Chance::new(seed);
-        let lives = (1..=NODES).map(|id| (id, Vec::new())).collect();
+        network.rng = Rng::new(seed + 1000);
+        let rng = Rng::new(seed);
+        let clients_since_start = (1..=NODES).map(|id| (id, Vec::new())).collect();
         let vanished = BTreeSet::new();
-        Self { network, chance, clients: BTreeMap::new(), next: 1, past: Vec::new(), lives, vanished }
+        Self {
+            network,
+            rng,
+            clients: BTreeMap::new(),
+            next: 1,
+            past: Vec::new(),
+            clients_since_start,
+            vanished,
+        }
     }
 
     fn number(&mut self) -> u64 {
@@ -50,31 +58,31 @@ impl Scenario {
     }
 
     fn act(&mut self) {
-        let id = self.chance.below(u64::from(NODES)) as u32 + 1;
+        let id = self.rng.below(u64::from(NODES)) as u32 + 1;
         let is_up = self.network.nodes.contains_key(&id);
-        match self.chance.below(20) {
+        match self.rng.below(20) {
             0 => self.split(),
             1 | 2 => self.network.heal(),
             3 if is_up && self.network.nodes.len() > 2 => {
                 let dead = self.network.crash(id);
                 self.clients.remove(&id);
-                let lived = self.lives.insert(id, Vec::new()).unwrap_or_default();
-                self.past.push((dead, lived));
+                let clients_of_dead = self.clients_since_start.insert(id, Vec::new()).unwrap_or_default();
+                self.past.push((dead, clients_of_dead));
             }
             3 | 4 if !is_up => self.network.start(id, Votes::Responds),
             5 if is_up => self.leave(id),
-            6 => self.network.loss = [0, 0, 20, 100][self.chance.below(4) as usize],
+            6 => self.network.loss = [0, 0, 20, 100][self.rng.below(4) as usize],
             _ if is_up => self.send(id),
             _ => {}
         }
-        let pause = [0, 1, 5, 300, 4000][self.chance.below(5) as usize];
+        let pause = [0, 1, 5, 300, 4000][self.rng.below(5) as usize];
         self.network.run_for(Duration::from_millis(pause));
     }
 
     fn split(&mut self) {
         let (mut one, mut other) = (Vec::new(), Vec::new());
         for id in self.network.nodes.keys().copied() {
-            if self.chance.below(2) == 0 { one.push(id) } else { other.push(id) }
+            if self.rng.below(2) == 0 { one.push(id) } else { other.push(id) }
         }
         self.network.partition(&[&one, &other]);
     }
@@ -84,10 +92,10 @@ impl Scenario {
             Some(client) => *client,
             None => self.join(id),
         };
-        let length = match self.chance.below(6) {
-            0 => self.chance.below(200_000),
-            1 => 1380 + self.chance.below(40),
-            _ => self.chance.below(500),
+        let length = match self.rng.below(6) {
+            0 => self.rng.below(200_000),
+            1 => 1380 + self.rng.below(40),
+            _ => self.rng.below(500),
         };
         let number = self.number();
         let mut payload = number.to_le_bytes().to_vec();
@@ -97,16 +105,16 @@ impl Scenario {
 
     fn join(&mut self, id: u32) -> ClientId {
         let client = self.number();
-        let delivery = if self.chance.below(3) == 0 { Guarantee::Safe } else { Guarantee::Agreed };
+        let delivery = if self.rng.below(3) == 0 { Guarantee::Safe } else { Guarantee::Agreed };
         self.network.join(id, client, id * 10, "g", delivery);
         self.clients.insert(id, client);
-        self.lives.entry(id).or_default().push(client);
+        self.clients_since_start.entry(id).or_default().push(client);
         client
     }
 
     fn leave(&mut self, id: u32) {
         if let Some(client) = self.clients.remove(&id) {
-            let vanished = self.chance.below(2) == 0;
+            let vanished = self.rng.below(2) == 0;
             if vanished {
                 self.vanished.insert(client);
             }
@@ -115,7 +123,7 @@ impl Scenario {
         }
     }
 
-    /// Everything is repaired; all must find together and agree.
+    /// Repairs all faults; the nodes must converge.
     fn end(&mut self) {
         self.network.loss = 0;
         self.network.heal();
@@ -146,12 +154,12 @@ fn numbered(node: &Node, client: ClientId) -> Vec<((RingId, u32), Bytes)> {
 
 /// Messages that two clients both received have the same order and position, without duplicates.
 #[track_caller]
-fn check_order(lives: &[(&Node, ClientId)]) {
-    let stories: Vec<_> = lives.iter().map(|(node, client)| numbered(node, *client)).collect();
-    for one in &stories {
+fn check_order(client_logs: &[(&Node, ClientId)]) {
+    let histories: Vec<_> = client_logs.iter().map(|(node, client)| numbered(node, *client)).collect();
+    for one in &histories {
         let set: BTreeSet<_> = one.iter().map(|(_, number)| number).collect();
         assert_eq!(set.len(), one.len(), "a message was delivered twice");
-        for other in &stories {
+        for other in &histories {
             let of_other: BTreeSet<_> = other.iter().collect();
             let common: Vec<_> = one.iter().filter(|entry| of_other.contains(entry)).collect();
             let of_one: BTreeSet<_> = one.iter().collect();
@@ -248,12 +256,13 @@ fn run_scenario(seed: u64) -> usize {
     scenario.end();
     let living: BTreeSet<_> = scenario.clients.keys().map(|id| member(*id, id * 10)).collect();
     let all = scenario.past.iter().map(|(node, clients)| (node, clients.clone()));
-    let now = scenario.network.nodes.iter().map(|(id, node)| (node, scenario.lives[id].clone()));
+    let now =
+        scenario.network.nodes.iter().map(|(id, node)| (node, scenario.clients_since_start[id].clone()));
     let all: Vec<_> = all.chain(now).collect();
-    let lives: Vec<_> =
+    let client_logs: Vec<_> =
         all.iter().flat_map(|(node, clients)| clients.iter().map(move |client| (*node, *client))).collect();
-    check_order(&lives);
-    for (node, client) in &lives {
+    check_order(&client_logs);
+    for (node, client) in &client_logs {
         check_members(node, *client);
     }
     for (id, client) in &scenario.clients {

@@ -210,7 +210,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_open_by_chance(
+    fn arbitrary_bytes_never_authenticate(
         bytes in prop::collection::vec(any::<u8>(), 0..200),
         cipher in prop::sample::select(CIPHERS.to_vec()),
         hash in prop::sample::select(HASHES.to_vec()),

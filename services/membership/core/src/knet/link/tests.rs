@@ -224,10 +224,10 @@ fn the_only_link_stays_up_for_24_hours_while_each_way_loses_one_packet_in_a_hund
     };
 
     let start = Instant::now();
-    let (mut link, mut now, mut chance) = (only(start), start, ChaCha8Rng::seed_from_u64(1));
+    let (mut link, mut now, mut rng) = (only(start), start, ChaCha8Rng::seed_from_u64(1));
     while now < start + Duration::from_hours(24) {
         assert!(!link.take_silence(now), "after {:?}", now - start);
-        if link.take_ping_due(now) && chance.next_u32() % 100 >= 2 {
+        if link.take_ping_due(now) && rng.next_u32() % 100 >= 2 {
             link.take_pong(now + MS, MS);
         }
         now = link.deadline(now);

@@ -264,7 +264,7 @@ impl Ring {
         let sick = matrix.sick(self.me, &nodes, votes);
         for &node in &sick {
             let (missed, limit) = (self.health.prober.record(node).misses(), self.round_trip_limit(node));
-            warn!(me = %self.me, %node, missed, of = WINDOW, ?limit, "expelling a node that does not answer probes in time");
+            warn!(me = %self.me, %node, missed, of = WINDOW, ?limit, "expelling a node that does not respond to probes in time");
         }
         if !sick.is_empty() {
             self.failed_list.extend(sick);
@@ -298,11 +298,11 @@ impl Ring {
     /// The quarantined nodes from which probes still arrive. Includes this node if others report it as quarantined.
     pub(super) fn quarantined_and_alive(&self) -> Vec<NodeId> {
         let prober = &self.health.prober;
-        let is_heard = |node: &NodeId| self.now.is_some_and(|now| prober.was_heard(now, *node));
-        let mut nodes: Vec<NodeId> = self.quarantined().into_iter().filter(is_heard).collect();
+        let is_alive = |node: &NodeId| self.now.is_some_and(|now| prober.has_recent_ping(now, *node));
+        let mut nodes: Vec<NodeId> = self.quarantined().into_iter().filter(is_alive).collect();
         let reports_me = |(&node, peer): (&NodeId, &prober::Peer)| {
             let seen = peer.report.as_ref().and_then(|(report, _)| report.get(&self.me));
-            !self.members.contains(&node) && is_heard(&node) && seen.is_some_and(|seen| seen.quarantined)
+            !self.members.contains(&node) && is_alive(&node) && seen.is_some_and(|seen| seen.quarantined)
         };
         nodes.extend(prober.peers.iter().any(reports_me).then_some(self.me));
         nodes

@@ -111,8 +111,8 @@ impl Prober {
         (now < *until).then_some(report)
     }
 
-    /// Whether a ping of this node came lately. A lossy node's pings have gaps.
-    pub(super) fn was_heard(&self, now: Instant, node: NodeId) -> bool {
+    /// Whether a ping from this node arrived recently. A lossy node's pings have gaps.
+    pub(super) fn has_recent_ping(&self, now: Instant, node: NodeId) -> bool {
         let report = self.peers.get(&node).and_then(|peer| peer.report.as_ref());
         report.is_some_and(|(_, until)| now < *until + SILENCE_MAX)
     }

@@ -25,7 +25,7 @@ pub(super) fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// Rings that hear each other at once, and everything that went over the wire.
+/// Rings connected without latency, and a log of all packets.
 pub(super) struct Bench {
     pub(super) now: Instant,
     pub(super) rings: BTreeMap<u32, Ring>,

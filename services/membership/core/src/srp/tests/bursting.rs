@@ -1,4 +1,4 @@
-//! Long visits: the accelerated token and adaptive windows. No time passes here unless a test says so.
+//! Long visits: the accelerated token and adaptive windows. Time only advances explicitly.
 
 use super::{
     super::{

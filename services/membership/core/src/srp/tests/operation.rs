@@ -47,7 +47,7 @@ fn messages_leave_before_the_token_and_are_delivered_after_it() {
     assert!(matches!(&outputs[3], Output::Deliver(d) if d.payload == "new" && d.seq == stored + 2));
     assert_eq!(outputs.last(), Some(&Output::TokenSent));
     let sent = bench.sent();
-    assert_eq!(sent[0], Packet::Mcast(old), "unchanged, whoever sent it first");
+    assert_eq!(sent[0], Packet::Mcast(old), "unchanged, regardless of its originator");
     let Packet::OrfToken(next) = &sent[2] else { panic!("{sent:?}") };
     assert_eq!((next.seq, next.aru, next.rtr.len(), next.fcc), (stored + 2, stored + 2, 0, 2));
 }

@@ -17,7 +17,7 @@ fn is_operational(bench: &Bench) -> bool {
     [1, 2].into_iter().all(|node| bench.state(node) == StateName::Operational)
 }
 
-/// Node 3 sends a join every 100 ms until it is heard, and then falls silent. Returns for how many milliseconds it was ignored.
+/// Node 3 sends a join every 100 ms until one is accepted, and then falls silent. Returns for how many milliseconds it was ignored.
 fn node_3_fails(bench: &mut Bench) -> u64 {
     let mut ignored = 0;
     loop {

@@ -160,7 +160,7 @@ fn messages_not_yet_safe_follow_the_transitional_configuration() {
     clients.regular(NEXT, &[node(1), node(3)], &mut out);
     clients.deliver(Position { ring: NEXT, seq: 1 }, message(b"new"), &mut out);
     assert_eq!(drain(&mut out), got(7, &["Transitional", "held", "recovered", "Regular"]));
-    // and safety of the old ring says nothing about the new one
+    // and safety of the old ring does not carry over to the new one
     clients.safe_up_to(at(9), &mut out);
     assert_eq!(drain(&mut out), []);
 }
