@@ -1,4 +1,4 @@
-//! What corosync.conf says about votes, seen from this node.
+//! The quorum settings of corosync.conf for this node.
 
 use std::{
     io,
@@ -20,7 +20,7 @@ pub(crate) struct Cluster {
     pub(crate) me: NodeId,
 }
 
-/// What corosync.conf makes of this node.
+/// This node's role according to corosync.conf.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Role {
     /// There is no corosync.conf.
@@ -101,16 +101,16 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Its text makes no sense; all mistakes.
-    #[error("{}", each_with_path(path, mistakes))]
+    /// The file is invalid.
+    #[error("{}", each_with_path(path, errors))]
     Malformed {
         /// The file.
         path: PathBuf,
-        /// What is wrong, with lines and keys.
-        mistakes: ConfErrors,
+        /// All errors, with lines and keys.
+        errors: ConfErrors,
     },
     /// This node is no longer in the nodelist.
     #[error("{}: nodelist: no node has the name '{name}'", path.display())]
@@ -122,8 +122,8 @@ pub enum ConfigError {
     },
 }
 
-fn each_with_path(path: &Path, mistakes: &ConfErrors) -> String {
-    let lines: Vec<_> = mistakes.0.iter().map(|mistake| format!("{}: {mistake}", path.display())).collect();
+fn each_with_path(path: &Path, errors: &ConfErrors) -> String {
+    let lines: Vec<_> = errors.0.iter().map(|error| format!("{}: {error}", path.display())).collect();
     lines.join("\n")
 }
 
@@ -140,7 +140,7 @@ pub(crate) fn load(daemon: &Daemon) -> Result<Role, ConfigError> {
     };
     let conf = match ClusterConf::parse(&text) {
         Ok(conf) => conf,
-        Err(mistakes) => return Err(ConfigError::Malformed { path, mistakes }),
+        Err(errors) => return Err(ConfigError::Malformed { path, errors }),
     };
     for warning in &conf.warnings {
         tracing::warn!(path = %path.display(), %warning, "corosync.conf");
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodelist_without_this_node_is_refused_only_at_reload() {
+    fn a_nodelist_without_this_node_is_rejected_only_at_reload() {
         let dir = tempfile::tempdir().unwrap();
         let daemon = daemon(dir.path(), Some(&CONF.replace("NAME", "hp2")));
 
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_reported_with_file_line_and_key() {
+    fn every_error_is_reported_with_file_line_and_key() {
         let dir = tempfile::tempdir().unwrap();
         let text = CONF.replace("NAME", "hp1").replace("nodeid: 3", "nodeid: 0\n    quorum_votes: x");
 

@@ -14,7 +14,6 @@ use tokio_stream::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    board::{Board, Ring},
     config::{self, ConfigError, Role},
     device::{Device, Event, RingVote, device_status},
     error::Error,
@@ -22,6 +21,7 @@ use crate::{
     metrics::QuorumMetrics,
     overridden::{Overridden, file::OverrideFile},
     publish::Published,
+    status_builder::{Ring, StatusBuilder},
     tracking::{TrackingError, TrackingFile},
 };
 
@@ -121,7 +121,7 @@ pub(crate) struct Driver {
     /// `None` unless corosync.conf has a supported QDevice.
     device: Option<Device>,
     ring: Ring,
-    board: Board,
+    status_builder: StatusBuilder,
     tracking_file: TrackingFile,
     /// The expected votes in `tracking_file`.
     tracked: Option<u32>,
@@ -147,8 +147,9 @@ impl Driver {
         let device = Device::of(&role, &daemon.root);
         let ring = Ring::Absent("not connected to membershipd yet".to_owned());
         let now = SystemTime::now();
-        let mut board = Board::new(now);
-        let mut status = board.status(&role, &ring, engine.as_ref().map(Votequorum::status).as_ref(), now);
+        let mut status_builder = StatusBuilder::new(now);
+        let mut status =
+            status_builder.status(&role, &ring, engine.as_ref().map(Votequorum::status).as_ref(), now);
         let override_file = OverrideFile::open(&daemon.root);
         let mut overridden = override_file.restore(role.cluster(), role.expected_votes());
         status.expected_override = Overridden::follow(&mut overridden, &status, role.expected_votes());
@@ -161,7 +162,7 @@ impl Driver {
             attachment: None,
             device,
             ring,
-            board,
+            status_builder,
             tracking_file,
             tracked,
             pending_reply: None,
@@ -234,7 +235,7 @@ impl Driver {
                     self.handle_ring(event).await;
                 }
             }
-            LinkEvent::Members(departures) => self.board.departed(&departures),
+            LinkEvent::Members(departures) => self.status_builder.departed(&departures),
             LinkEvent::Lost(reason) => self.lose_ring(reason).await,
         }
     }
@@ -539,7 +540,8 @@ impl Driver {
 
     async fn publish(&mut self, health: &Health) {
         let count = self.engine.as_ref().map(Votequorum::status);
-        let mut status = self.board.status(&self.role, &self.ring, count.as_ref(), SystemTime::now());
+        let mut status =
+            self.status_builder.status(&self.role, &self.ring, count.as_ref(), SystemTime::now());
         status.device = device_status(&self.role, self.device.as_ref(), count.as_ref());
         if let Some(standby) = self.device.as_ref().and_then(Device::standby_reason)
             && status.ring_present

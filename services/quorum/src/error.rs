@@ -1,4 +1,4 @@
-//! What can go wrong, and the gRPC status of each.
+//! The errors of quorumd, and the gRPC status of each.
 
 use quorate_daemon::{status, telemetry::chain};
 use quorate_types::Reason;
@@ -7,27 +7,27 @@ use tonic::{Code, Status};
 
 use crate::config::ConfigError;
 
-/// Why a request was refused.
+/// Why a request was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// The core refuses these expected votes.
+    /// The core rejects these expected votes.
     #[error("the expected votes were not changed")]
     Refused(#[from] ExpectedRefusal),
-    /// There is no ring through which the others could be told.
+    /// There is no ring through which the other nodes could be notified.
     #[error("the expected votes cannot be changed now: {reason}")]
     NoRing {
         /// Why there is none.
         reason: String,
     },
-    /// The ring changed, or did not deliver in time: the others may or may not have been told.
+    /// The ring changed, or did not deliver in time: the others may or may not have been notified.
     #[error(
         "the outcome of changing the expected votes to {given} is unknown: the ring did not deliver in time"
     )]
     OutcomeUnknown {
-        /// What was asked for.
+        /// The requested expected votes.
         given: u32,
     },
-    /// corosync.conf cannot be used; the configuration in force stays.
+    /// corosync.conf cannot be used; the active configuration is kept.
     #[error("corosync.conf is not applied, the previous one stays active")]
     Reload(#[from] ConfigError),
     /// The daemon stops.
@@ -39,7 +39,7 @@ pub(crate) enum Error {
 pub(crate) fn status(err: &Error) -> Status {
     let text = chain(err);
     match err {
-        Error::Refused(refusal) => refused(*refusal, text),
+        Error::Refused(refusal) => rejection_status(*refusal, text),
         Error::NoRing { reason } => {
             status::error(Code::FailedPrecondition, Reason::NoRing, text, [("why", reason)])
         }
@@ -50,9 +50,9 @@ pub(crate) fn status(err: &Error) -> Status {
             let path = path.display().to_string();
             status::error(Code::FailedPrecondition, Reason::ConfigurationUnreadable, text, [("path", path)])
         }
-        Error::Reload(ConfigError::Malformed { path, mistakes }) => {
+        Error::Reload(ConfigError::Malformed { path, errors }) => {
             let path = path.display().to_string();
-            let lines: Vec<_> = mistakes.0.iter().map(|mistake| mistake.line.to_string()).collect();
+            let lines: Vec<_> = errors.0.iter().map(|error| error.line.to_string()).collect();
             let metadata = [("path", path), ("lines", lines.join(","))];
             status::error(Code::InvalidArgument, Reason::ConfigurationMalformed, text, metadata)
         }
@@ -63,7 +63,7 @@ pub(crate) fn status(err: &Error) -> Status {
     }
 }
 
-fn refused(refusal: ExpectedRefusal, text: String) -> Status {
+fn rejection_status(refusal: ExpectedRefusal, text: String) -> Status {
     match refusal {
         ExpectedRefusal::Zero => {
             let numbers = [("expected_votes", 0)];
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn every_error_has_its_status_and_reason() {
         let path = std::path::PathBuf::from("corosync.conf");
-        let mistakes = ClusterConf::parse("totem {\n").unwrap_err();
+        let errors = ClusterConf::parse("totem {\n").unwrap_err();
         let name = "hp1".parse().unwrap();
         let cases = [
             (ExpectedRefusal::Zero.into(), Code::InvalidArgument, "NO_EXPECTED_VOTES"),
@@ -115,7 +115,7 @@ mod tests {
                 "CONFIGURATION_UNREADABLE",
             ),
             (
-                ConfigError::Malformed { path: path.clone(), mistakes }.into(),
+                ConfigError::Malformed { path: path.clone(), errors }.into(),
                 Code::InvalidArgument,
                 "CONFIGURATION_MALFORMED",
             ),

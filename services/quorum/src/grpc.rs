@@ -1,4 +1,4 @@
-//! QuorumService: checks the request, asks the driver, answers. No decision is made here.
+//! QuorumService: validates requests and forwards them to the driver. No decision is made here.
 
 use std::{pin::Pin, time::Duration};
 

@@ -1,19 +1,19 @@
-//! quorumd: counts votes, and says whether this node belongs to the one part of the cluster that may act.
+//! quorumd: counts votes, and reports whether this node belongs to the one part of the cluster that may act.
 //!
 //! - **Owns** votequorum's state of this node: votes, expected votes, quorum; and `ev_tracking` on disk.
 //! - **Calls** membershipd, as votequorum's engine in the ring's synchronisation. It sends no packet itself.
 //! - **Called by** configd and gatewayd, who read [`QuorumService`]'s status or watch it.
-//! - **Says no when in doubt**: without membershipd, without a ring, and until the members of a new ring
+//! - **Fails closed**: without membershipd, without a ring, and until the members of a new ring
 //!   have exchanged their votes, this node is not quorate.
 //!
 //! All decisions are made in `quorum-core`; the files here carry its messages and show its state:
 //!
 //! | file | holds |
 //! |---|---|
-//! | `driver.rs` | the one task that owns the core, and the handle that asks it |
+//! | `driver.rs` | the one task that owns the core, and the handle for requests to it |
 //! | `membership.rs` | the link to membershipd |
-//! | `device/` | the quorum device: the connection to an arbiter |
-//! | `board.rs`, `reason.rs` | the state as the API shows it: names, since when, why not |
+//! | `device/` | the quorum device: the connection to a QNetd server |
+//! | `status_builder.rs`, `reason.rs` | the state as the API shows it: names, since when, why not |
 //! | `overridden.rs` | the operator's override of the expected votes, until it is over |
 //! | `publish.rs` | the present state and its watchers |
 //! | `config.rs`, `tracking.rs` | corosync.conf; the file `ev_tracking` |
@@ -23,7 +23,6 @@
 //!
 //! [`QuorumService`]: quorate_proto::quorum::v1::quorum_service_server::QuorumService
 
-mod board;
 mod config;
 mod device;
 mod driver;
@@ -34,6 +33,7 @@ mod metrics;
 mod overridden;
 mod publish;
 mod reason;
+mod status_builder;
 mod tracking;
 
 use quorate_daemon::{Daemon, Failure, Server, Tasks, client::daemon_channel};

@@ -102,7 +102,7 @@ pub(crate) struct Attachment {
 pub(crate) struct NotRead;
 
 impl Attachment {
-    /// Answers [`RingEvent::SyncStarted`].
+    /// The response to [`RingEvent::SyncStarted`].
     pub(crate) fn sync_messages(&self, ring: RingId, messages: Vec<Bytes>) -> Result<(), NotRead> {
         self.send(Request::SyncMessages(SyncMessages { ring: Some(ring.into()), messages }))
     }
@@ -121,11 +121,11 @@ impl Attachment {
 #[derive(Debug, thiserror::Error)]
 enum LinkError {
     #[error("membershipd is not reachable")]
-    Attach(#[source] Said),
+    Attach(#[source] StatusMessage),
     #[error("membershipd did not respond within {DEADLINE:?}")]
     AttachTimeout,
     #[error("the connection to membershipd broke")]
-    Broken(#[source] Said),
+    Broken(#[source] StatusMessage),
     #[error("membershipd closed the connection")]
     Ended,
     #[error("membershipd sent an invalid event: {0}")]
@@ -139,12 +139,12 @@ enum LinkError {
 /// The message of a status, without its code.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Said(String);
+struct StatusMessage(String);
 
-impl From<Status> for Said {
+impl From<Status> for StatusMessage {
     fn from(status: Status) -> Self {
-        let told = status.message();
-        Self(if told.is_empty() { status.code().description() } else { told }.to_owned())
+        let message = status.message();
+        Self(if message.is_empty() { status.code().description() } else { message }.to_owned())
     }
 }
 
@@ -178,7 +178,7 @@ async fn attach(channel: DaemonChannel, driver: &mpsc::Sender<LinkEvent>) -> Lin
         Ok(opened) => opened,
         Err(err) => return err,
     };
-    if let Err(err) = tell(driver, LinkEvent::Attached(attachment)).await {
+    if let Err(err) = notify(driver, LinkEvent::Attached(attachment)).await {
         return err;
     }
     let Err(ended) = hand_over(client, &mut events, driver, &detached).await;
@@ -200,9 +200,9 @@ async fn open(client: &mut MembershipServiceClient<DaemonChannel>) -> Result<Ope
     let attach = Request::Attach(Attach { service: VOTEQUORUM });
     let first = AttachServiceRequest { request: Some(attach) };
     outgoing.try_send(first).expect("the channel is empty and has a receiver");
-    let answer = client.attach_service(ReceiverStream::new(requests));
-    let answer = tokio::time::timeout(DEADLINE, answer).await.map_err(|_| LinkError::AttachTimeout)?;
-    let events = answer.map_err(|status| LinkError::Attach(status.into()))?.into_inner();
+    let response = client.attach_service(ReceiverStream::new(requests));
+    let response = tokio::time::timeout(DEADLINE, response).await.map_err(|_| LinkError::AttachTimeout)?;
+    let events = response.map_err(|status| LinkError::Attach(status.into()))?.into_inner();
     let detached = CancellationToken::new();
     let attachment = Attachment { outgoing, _detach: detached.clone().drop_guard() };
     Ok((attachment, events, detached))
@@ -224,12 +224,12 @@ async fn hand_over(
                 if batch.iter().any(|event| matches!(event, RingEvent::SyncActivated { .. })) {
                     members = Some(Box::pin(departures(client.clone()))).into();
                 }
-                tell(driver, LinkEvent::Ring(batch)).await?;
+                notify(driver, LinkEvent::Ring(batch)).await?;
             }
-            Some(answer) = &mut members => {
+            Some(response) = &mut members => {
                 members = None.into();
-                match answer {
-                    Ok(departures) => tell(driver, LinkEvent::Members(departures)).await?,
+                match response {
+                    Ok(departures) => notify(driver, LinkEvent::Members(departures)).await?,
                     Err(status) => tracing::debug!(%status, "cannot query how nodes left the ring"),
                 }
             }
@@ -238,7 +238,7 @@ async fn hand_over(
     }
 }
 
-async fn tell(driver: &mpsc::Sender<LinkEvent>, event: LinkEvent) -> Result<(), LinkError> {
+async fn notify(driver: &mpsc::Sender<LinkEvent>, event: LinkEvent) -> Result<(), LinkError> {
     driver.send(event).await.map_err(|_| LinkError::DriverGone)
 }
 
@@ -246,8 +246,8 @@ async fn tell(driver: &mpsc::Sender<LinkEvent>, event: LinkEvent) -> Result<(), 
 const MEMBERS_DEADLINE: Duration = Duration::from_secs(2);
 
 async fn departures(mut client: MembershipServiceClient<DaemonChannel>) -> Result<Vec<Departure>, Status> {
-    let answer = client.list_members(deadline(ListMembersRequest {}, MEMBERS_DEADLINE)).await?.into_inner();
-    Ok(answer.members.iter().filter_map(departure).collect())
+    let response = client.list_members(deadline(ListMembersRequest {}, MEMBERS_DEADLINE)).await?.into_inner();
+    Ok(response.members.iter().filter_map(departure).collect())
 }
 
 fn departure(member: &Member) -> Option<Departure> {
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_without_what_they_need_are_refused() {
+    fn events_with_missing_fields_are_rejected() {
         let bad = [
             None,
             Some(Event::SyncStarted(SyncStarted { ring: None, members: vec![1], transitional: vec![] })),

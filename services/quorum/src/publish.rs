@@ -25,7 +25,7 @@ impl Published {
         self.current.lock().clone()
     }
 
-    /// Replaces the present state and tells all watchers; false if it is the same as before.
+    /// Replaces the present state and notifies all watchers; false if it is the same as before.
     pub(crate) fn publish(&self, status: QuorumStatus) -> bool {
         let mut current = self.current.lock();
         if *current == status {

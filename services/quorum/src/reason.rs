@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_nodes_are_named_with_time_and_manner() {
+    fn missing_nodes_are_named_with_time_and_cause() {
         let status = status(vec![
             node(1, "hp1", State::Member, at(NOON)),
             node(2, "hp2", State::Dead, at(NOON + 13)),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_never_seen_says_so() {
+    fn a_node_that_was_never_seen_is_reported_as_such() {
         let status = status(vec![node(2, "hp2", State::Unseen, None), node(9, "", State::Unseen, None)]);
 
         assert_eq!(

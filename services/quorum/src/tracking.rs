@@ -10,7 +10,7 @@ use std::{
 
 use quorate_daemon::atomic_file::{self, AtomicWrite};
 
-/// Where the number lies.
+/// The file that stores the tracked expected votes.
 #[derive(Debug, Clone)]
 pub(crate) struct TrackingFile {
     path: PathBuf,
@@ -24,7 +24,7 @@ pub enum TrackingError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The file holds something else than a number.
@@ -32,7 +32,7 @@ pub enum TrackingError {
     Malformed {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         source: std::num::ParseIntError,
     },
     /// The number cannot be stored.
@@ -40,7 +40,7 @@ pub enum TrackingError {
     Write {
         /// The file.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stored_is_found_again() {
+    fn a_stored_value_is_loaded() {
         let dir = tempfile::tempdir().unwrap();
         let file = TrackingFile::new(&dir.path().join("var/lib/quorate/quorumd"));
         assert_eq!(file.load().unwrap(), None);

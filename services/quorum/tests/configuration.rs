@@ -17,8 +17,8 @@ const ALL: [(u32, u32, u32); 3] = [(1, 1, 3), (2, 1, 3), (3, 1, 3)];
 
 async fn set_expected(node: &Node, expected_votes: u32) -> Result<u32, Status> {
     let request = SetExpectedRequest { expected_votes, lifetime: None };
-    let answer = node.client().set_expected(request).await?.into_inner();
-    Ok(answer.status.map_or(0, |status| status.expected_votes))
+    let response = node.client().set_expected(request).await?.into_inner();
+    Ok(response.status.map_or(0, |status| status.expected_votes))
 }
 
 async fn reload(node: &Node) -> Result<u64, Status> {
@@ -64,7 +64,7 @@ async fn a_ring_under_a_new_node_id_counts_once_the_file_has_that_id() {
 }
 
 #[tokio::test]
-async fn too_few_expected_votes_are_refused_with_the_numbers() {
+async fn too_few_expected_votes_are_rejected_with_the_numbers() {
     let mut node = Node::start(Some(&three_nodes()));
     let mut watch = node.watch().await;
     let mut link = node.attached().await;
@@ -72,29 +72,29 @@ async fn too_few_expected_votes_are_refused_with_the_numbers() {
     watch.until(|status| status.total_votes == 3).await;
 
     for given in [0, 1, 2] {
-        let refused = set_expected(&node, given).await.unwrap_err();
+        let error = set_expected(&node, given).await.unwrap_err();
 
-        assert_eq!(refused.code(), Code::InvalidArgument);
-        let metadata = status::reason(&refused).unwrap().metadata;
+        assert_eq!(error.code(), Code::InvalidArgument);
+        let metadata = status::reason(&error).unwrap().metadata;
         assert_eq!(metadata["expected_votes"], given.to_string());
     }
-    let refused = set_expected(&node, 2).await.unwrap_err();
-    assert_eq!(status::reason(&refused).unwrap().metadata["present_votes"], "3");
+    let error = set_expected(&node, 2).await.unwrap_err();
+    assert_eq!(status::reason(&error).unwrap().metadata["present_votes"], "3");
     assert_eq!(
-        refused.message(),
+        error.message(),
         "the expected votes were not changed: 2 expected votes are less than the 3 votes present; specify 3 or more"
     );
 }
 
 #[tokio::test]
-async fn an_override_is_in_force_once_the_ring_has_delivered_it() {
+async fn an_override_is_active_once_the_ring_has_delivered_it() {
     let mut node = Node::start(Some(&three_nodes()));
     let mut watch = node.watch().await;
     let mut link = node.attached().await;
     link.form_ring(8, &ALL[..1]).await;
     watch.until(|status| status.ring_present && !status.quorate).await;
 
-    let (answer, ()) = tokio::join!(set_expected(&node, 1), async {
+    let (response, ()) = tokio::join!(set_expected(&node, 1), async {
         // The engine's own announcement comes first.
         while link.deliver_next_multicast(1).await[8..12] != 32_u32.to_le_bytes() {}
         while !node.status().await.quorate {
@@ -102,13 +102,13 @@ async fn an_override_is_in_force_once_the_ring_has_delivered_it() {
         }
     });
 
-    assert_eq!(answer.unwrap(), 1);
+    assert_eq!(response.unwrap(), 1);
     let status = watch.until(|status| status.quorate).await;
     assert_eq!((status.quorum, status.total_votes), (1, 1));
 }
 
 #[tokio::test]
-async fn an_override_with_the_votes_that_are_expected_already_is_answered_with_its_end() {
+async fn an_override_with_unchanged_expected_votes_returns_its_expiry() {
     let mut node = Node::start(Some(&three_nodes()));
     let mut watch = node.watch().await;
     let mut link = node.attached().await;
@@ -116,9 +116,9 @@ async fn an_override_with_the_votes_that_are_expected_already_is_answered_with_i
     watch.until(|status| status.quorate).await;
     let lifetime = std::time::Duration::from_secs(600).try_into().ok();
 
-    let answer = node.client().set_expected(SetExpectedRequest { expected_votes: 3, lifetime }).await;
+    let response = node.client().set_expected(SetExpectedRequest { expected_votes: 3, lifetime }).await;
 
-    let overridden = answer.unwrap().into_inner().status.unwrap().expected_override;
+    let overridden = response.unwrap().into_inner().status.unwrap().expected_override;
     assert!(overridden.is_some_and(|it| it.expires.is_some()), "{overridden:?}");
 }
 
@@ -127,10 +127,10 @@ async fn without_a_ring_expected_votes_cannot_be_overridden() {
     let node = Node::start(Some(&three_nodes()));
     node.watch().await;
 
-    let refused = set_expected(&node, 1).await.unwrap_err();
+    let error = set_expected(&node, 1).await.unwrap_err();
 
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert_eq!(status::reason(&refused).unwrap().reason, "NO_RING");
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    assert_eq!(status::reason(&error).unwrap().reason, "NO_RING");
 }
 
 #[tokio::test]
@@ -138,13 +138,13 @@ async fn without_a_cluster_expected_votes_cannot_be_overridden() {
     let node = Node::start(None);
     node.watch().await;
 
-    let refused = set_expected(&node, 1).await.unwrap_err();
+    let error = set_expected(&node, 1).await.unwrap_err();
 
-    assert!(refused.message().ends_with("this node is not part of a cluster"), "{}", refused.message());
+    assert!(error.message().ends_with("this node is not part of a cluster"), "{}", error.message());
 }
 
 #[tokio::test]
-async fn a_malformed_reload_leaves_the_old_configuration_in_force() {
+async fn a_malformed_reload_leaves_the_old_configuration_active() {
     let mut node = Node::start(Some(&three_nodes()));
     let mut watch = node.watch().await;
     let mut link = node.attached().await;
@@ -152,22 +152,22 @@ async fn a_malformed_reload_leaves_the_old_configuration_in_force() {
     let before = watch.until(|status| status.total_votes == 3).await;
     node.write_conf(&three_nodes().replace("nodeid: 2", "nodeid: two"));
 
-    let refused = reload(&node).await.unwrap_err();
+    let error = reload(&node).await.unwrap_err();
 
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(refused.message().contains("line 15: nodelist.node.nodeid: "), "{}", refused.message());
+    assert_eq!(error.code(), Code::InvalidArgument);
+    assert!(error.message().contains("line 15: nodelist.node.nodeid: "), "{}", error.message());
     assert_eq!(node.status().await, before);
 }
 
 #[tokio::test]
-async fn a_nodelist_that_forgot_this_node_is_refused_at_reload() {
+async fn a_nodelist_that_omits_this_node_is_rejected_at_reload() {
     let node = Node::start(Some(&three_nodes()));
     node.watch().await;
     node.write_conf(&three_nodes().replace("name: hp1", "name: hp9"));
 
-    let refused = reload(&node).await.unwrap_err();
+    let error = reload(&node).await.unwrap_err();
 
-    assert_eq!(status::reason(&refused).unwrap().reason, "NODE_NOT_LISTED");
+    assert_eq!(status::reason(&error).unwrap().reason, "NODE_NOT_LISTED");
     assert_eq!(node.status().await.node_id, 1);
 }
 
@@ -193,7 +193,7 @@ async fn a_node_added_by_reload_is_listed_at_once() {
 }
 
 #[tokio::test]
-async fn a_member_that_has_all_nodes_reload_is_obeyed_unless_the_file_has_mistakes_or_is_gone() {
+async fn a_cluster_wide_reload_is_applied_unless_the_file_is_invalid_or_missing() {
     let mut node = Node::start(Some(&three_nodes()));
     let mut watch = node.watch().await;
     let mut link = node.attached().await;
@@ -213,7 +213,7 @@ async fn a_member_that_has_all_nodes_reload_is_obeyed_unless_the_file_has_mistak
 }
 
 #[tokio::test]
-async fn a_node_that_comes_into_a_cluster_attaches_anew_and_votes() {
+async fn a_node_that_joins_a_cluster_reattaches_and_votes() {
     let mut node = Node::start(None);
     let mut watch = node.watch().await;
     let first = node.attached().await;

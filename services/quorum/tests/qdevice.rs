@@ -9,21 +9,20 @@ use std::fs;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_proto::quorum::v1::{QuorumStatus, quorum_device::Vote};
 use support::{
-    Attached, Node, Watch,
-    arbiter::{self, Arbiter},
-    by_hand::ByHand,
-    corosync_conf,
+    Attached, Node, Watch, corosync_conf,
+    manual_client::ManualClient,
+    qnetd::{self, Qnetd},
 };
 
 const BOTH: [(&str, u32, u32); 2] = [("hp1", 1, 1), ("hp2", 2, 1)];
 
 /// Gives a node the certificate of a cluster.
-fn certify(arbiter: &Arbiter, node: &Node, cluster: &str) {
+fn certify(qnetd: &Qnetd, node: &Node, cluster: &str) {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(rcgen::DnType::CommonName, cluster);
-    let (ca, certificate) = arbiter.sign(params.serialize_request(&key).unwrap().der());
+    let (ca, certificate) = qnetd.sign(params.serialize_request(&key).unwrap().der());
     let bundle = [String::from_utf8(ca).unwrap(), pem(&certificate), key.serialize_pem()].join("\n");
     let path = node.daemon.root.qdevice_credentials();
     fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -72,13 +71,13 @@ impl Member {
     }
 }
 
-fn conf(arbiter: &Arbiter, tls: &str) -> String {
-    corosync_conf(7, &BOTH, &arbiter.section(tls, "ffsplit", "votes: 1"))
+fn conf(qnetd: &Qnetd, tls: &str) -> String {
+    corosync_conf(7, &BOTH, &qnetd.section(tls, "ffsplit", "votes: 1"))
 }
 
 /// Both nodes in one ring, both with the QNetd server's vote.
-async fn two_nodes(arbiter: &Arbiter) -> (Member, Member) {
-    let conf = conf(arbiter, "off");
+async fn two_nodes(qnetd: &Qnetd) -> (Member, Member) {
+    let conf = conf(qnetd, "off");
     let (mut one, mut two) = (Member::start(1, &conf).await, Member::start(2, &conf).await);
     tokio::join!(one.ring(8, &[1, 2]), two.ring(8, &[1, 2]));
     for member in [&mut one, &mut two] {
@@ -91,11 +90,11 @@ async fn two_nodes(arbiter: &Arbiter) -> (Member, Member) {
 
 #[tokio::test]
 async fn a_node_survives_the_loss_of_the_other_without_a_moment_without_quorum() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let arbiter = Arbiter::start("off");
-    let (mut one, two) = two_nodes(&arbiter).await;
+    let qnetd = Qnetd::start("off");
+    let (mut one, two) = two_nodes(&qnetd).await;
 
     two.node.daemon.shutdown.cancel();
     one.ring(12, &[1]).await;
@@ -109,11 +108,11 @@ async fn a_node_survives_the_loss_of_the_other_without_a_moment_without_quorum()
 
 #[tokio::test]
 async fn exactly_one_of_two_partitions_gets_the_vote() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let arbiter = Arbiter::start("off");
-    let (mut one, mut two) = two_nodes(&arbiter).await;
+    let qnetd = Qnetd::start("off");
+    let (mut one, mut two) = two_nodes(&qnetd).await;
 
     tokio::join!(one.ring(12, &[1]), two.ring(16, &[2]));
 
@@ -128,23 +127,23 @@ async fn exactly_one_of_two_partitions_gets_the_vote() {
 async fn a_partition_gets_the_vote_while_that_of_the_previous_ring_is_in_flight() {
     use qdevice_core::Vote::{Granted, Refused};
 
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let arbiter = Arbiter::start("off");
-    arbiter.until_listening().await;
-    let mut one = ByHand::connect(&arbiter, 1);
+    let qnetd = Qnetd::start("off");
+    qnetd.until_listening().await;
+    let mut one = ManualClient::connect(&qnetd, 1);
     one.until_vote(Granted);
     // The server repeats its vote to node 1, which does not receive it yet.
-    let mut two = ByHand::connect(&arbiter, 2);
+    let mut two = ManualClient::connect(&qnetd, 2);
     two.until_vote(Granted);
 
     one.ring(12, &[1]);
-    one.until_heard();
+    one.until_processed();
     two.ring(16, &[2]);
-    two.until_heard();
-    one.hear();
-    one.until_heard();
+    two.until_processed();
+    one.deliver();
+    one.until_processed();
 
     two.until_vote(Refused);
     one.until_vote(Granted);
@@ -153,16 +152,16 @@ async fn a_partition_gets_the_vote_while_that_of_the_previous_ring_is_in_flight(
 /// The node that would win a tie returns, but cannot reach the survivor.
 #[tokio::test]
 async fn the_vote_stays_with_the_active_node_when_the_favoured_one_returns_partitioned() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let arbiter = Arbiter::start("off");
-    let (one, mut two) = two_nodes(&arbiter).await;
+    let qnetd = Qnetd::start("off");
+    let (one, mut two) = two_nodes(&qnetd).await;
     one.node.daemon.shutdown.cancel();
     two.ring(12, &[2]).await;
     two.watch.until(|status| status.ring.is_some_and(|ring| ring.seq == 12) && status.quorate).await;
 
-    let mut one = Member::start(1, &conf(&arbiter, "off")).await;
+    let mut one = Member::start(1, &conf(&qnetd, "off")).await;
     one.ring(16, &[1]).await;
 
     assert!(!one.until_vote(Vote::Refused).await.quorate);
@@ -171,13 +170,13 @@ async fn the_vote_stays_with_the_active_node_when_the_favoured_one_returns_parti
 
 #[tokio::test]
 async fn both_nodes_survive_the_loss_of_the_server_and_get_its_vote_back() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let mut arbiter = Arbiter::start("off");
-    let (mut one, mut two) = two_nodes(&arbiter).await;
+    let mut qnetd = Qnetd::start("off");
+    let (mut one, mut two) = two_nodes(&qnetd).await;
 
-    arbiter.kill();
+    qnetd.kill();
     for member in [&mut one, &mut two] {
         let status = member.until_vote(Vote::Unreachable).await;
         assert!(status.quorate);
@@ -185,7 +184,7 @@ async fn both_nodes_survive_the_loss_of_the_server_and_get_its_vote_back() {
         assert!(!status.device.unwrap().error.is_empty());
     }
 
-    arbiter.restart();
+    qnetd.restart();
     for member in [&mut one, &mut two] {
         member.until_vote(Vote::Granted).await;
     }
@@ -193,13 +192,13 @@ async fn both_nodes_survive_the_loss_of_the_server_and_get_its_vote_back() {
 
 #[tokio::test]
 async fn without_the_server_and_without_the_other_node_there_is_no_quorum() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let mut arbiter = Arbiter::start("off");
-    let (mut one, _two) = two_nodes(&arbiter).await;
+    let mut qnetd = Qnetd::start("off");
+    let (mut one, _two) = two_nodes(&qnetd).await;
 
-    arbiter.kill();
+    qnetd.kill();
     one.until_vote(Vote::Unreachable).await;
     one.ring(12, &[1]).await;
 
@@ -209,13 +208,13 @@ async fn without_the_server_and_without_the_other_node_there_is_no_quorum() {
 
 #[tokio::test]
 async fn the_connection_is_encrypted_with_the_certificates_of_the_server() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let arbiter = Arbiter::start("req");
-    let conf = conf(&arbiter, "on");
+    let qnetd = Qnetd::start("req");
+    let conf = conf(&qnetd, "on");
     let mut one = Member::start(1, &conf).await;
-    certify(&arbiter, &one.node, "demo");
+    certify(&qnetd, &one.node, "demo");
 
     one.ring(8, &[1]).await;
 
@@ -224,37 +223,37 @@ async fn the_connection_is_encrypted_with_the_certificates_of_the_server() {
 }
 
 #[tokio::test]
-async fn the_certificate_of_another_cluster_is_refused() {
-    if !arbiter::is_there() {
+async fn the_certificate_of_another_cluster_is_rejected() {
+    if !qnetd::is_installed() {
         return;
     }
-    let arbiter = Arbiter::start("req");
-    let mut one = Member::start(1, &conf(&arbiter, "on")).await;
-    certify(&arbiter, &one.node, "other");
+    let qnetd = Qnetd::start("req");
+    let mut one = Member::start(1, &conf(&qnetd, "on")).await;
+    certify(&qnetd, &one.node, "other");
 
     one.ring(8, &[1]).await;
 
-    let refused = |status: &QuorumStatus| {
+    let rejected = |status: &QuorumStatus| {
         status
             .device
             .as_ref()
             .is_some_and(|device| device.error.contains("rejected") || device.error.contains("closed"))
     };
-    assert!(!one.watch.until(refused).await.quorate);
+    assert!(!one.watch.until(rejected).await.quorate);
 }
 
 #[tokio::test]
 async fn the_cause_of_a_failed_connection_is_reported() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let arbiter = Arbiter::start("req");
-    let mut one = Member::start(1, &conf(&arbiter, "on")).await;
+    let qnetd = Qnetd::start("req");
+    let mut one = Member::start(1, &conf(&qnetd, "on")).await;
 
     one.ring(8, &[1]).await;
 
-    let says = |word: &str, status: &QuorumStatus| {
-        status.device.as_ref().is_some_and(|device| device.error.contains(word))
+    let has_error = |text: &str, status: &QuorumStatus| {
+        status.device.as_ref().is_some_and(|device| device.error.contains(text))
     };
-    one.watch.until(|status| says("qdevice.pem: `pvecm qdevice setup` creates it", status)).await;
+    one.watch.until(|status| has_error("qdevice.pem: `pvecm qdevice setup` creates it", status)).await;
 }

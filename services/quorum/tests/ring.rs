@@ -1,4 +1,4 @@
-//! What quorumd says while rings come and go below it.
+//! quorumd's status across ring changes.
 
 use crate::support;
 
@@ -16,8 +16,8 @@ const ALL: [(u32, u32, u32); 3] = [(1, 1, 3), (2, 1, 3), (3, 1, 3)];
 
 async fn is_serving(node: &Node) -> bool {
     let service = "quorate.quorum.v1.QuorumService".to_owned();
-    let answer = HealthClient::new(node.channel()).check(HealthCheckRequest { service }).await;
-    answer.expect("health answers").into_inner().status() == ServingStatus::Serving
+    let response = HealthClient::new(node.channel()).check(HealthCheckRequest { service }).await;
+    response.expect("the health check responds").into_inner().status() == ServingStatus::Serving
 }
 
 fn states(status: &QuorumStatus) -> Vec<(u32, State)> {
@@ -25,7 +25,7 @@ fn states(status: &QuorumStatus) -> Vec<(u32, State)> {
 }
 
 #[tokio::test]
-async fn without_a_cluster_there_is_no_quorum_and_the_reason_says_so() {
+async fn without_a_cluster_there_is_no_quorum_and_the_reason_is_reported() {
     let node = Node::start(None);
     let status = node.watch().await.next().await.unwrap();
 
@@ -64,7 +64,7 @@ async fn a_synchronised_ring_with_enough_votes_is_quorate() {
 }
 
 #[tokio::test]
-async fn loss_of_the_majority_ends_quorum_and_names_who_is_missing() {
+async fn loss_of_the_majority_ends_quorum_and_names_the_missing_nodes() {
     let mut node = Node::start(Some(&three_nodes()));
     let mut watch = node.watch().await;
     let mut link = node.attached().await;
@@ -126,7 +126,7 @@ async fn leaving_the_ring_ends_quorum() {
 }
 
 #[tokio::test]
-async fn a_link_with_nonsense_is_given_up_and_made_anew() {
+async fn an_invalid_event_causes_a_reconnect() {
     let mut node = Node::start(Some(&three_nodes()));
     let mut watch = node.watch().await;
     let link = node.attached().await;
@@ -161,7 +161,7 @@ async fn wait_for_all_is_the_reason_until_all_were_seen() {
 }
 
 #[tokio::test]
-async fn the_numbers_are_on_the_metrics_page() {
+async fn vote_counts_are_exported_as_metrics() {
     let mut node = Node::start(Some(&three_nodes()));
     let mut watch = node.watch().await;
     let mut link = node.attached().await;
@@ -183,7 +183,7 @@ async fn the_numbers_are_on_the_metrics_page() {
 }
 
 #[tokio::test]
-async fn stopping_ends_watches_with_unavailable_and_says_good_bye() {
+async fn stopping_ends_watches_with_unavailable_and_announces_the_leave() {
     let conf = corosync_conf(1, &[("hp1", 1, 1), ("hp2", 2, 1), ("hp3", 3, 1)], "  allow_downscale: 1\n");
     let mut node = Node::start(Some(&conf));
     let mut watch = node.watch().await;
@@ -215,7 +215,7 @@ async fn stopping_ends_watches_with_unavailable_and_says_good_bye() {
 }
 
 #[tokio::test]
-async fn without_membershipd_the_reason_says_so() {
+async fn an_unreachable_membershipd_is_reported_as_the_reason() {
     let mut node = Node::start(Some(&three_nodes()));
     node.stop_membershipd().await;
     let mut watch = node.watch().await;

@@ -9,7 +9,7 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use qdevice_core::{
     Algorithm, ErrorCode, Frames, Kind, Message,
-    message::{Answer, ListKind},
+    message::{ListKind, VoteResult},
 };
 use quorate_types::{NodeId, RingId};
 
@@ -43,7 +43,7 @@ struct Peer {
     /// `ffsplit`: the sequence number of a refusal that has no reply yet.
     refusal: Option<u32>,
     /// `lms`: the last decision.
-    answer: Option<Answer>,
+    answer: Option<VoteResult>,
     /// `lms`: when to decide again.
     retry: Option<SimTime>,
 }
@@ -83,7 +83,7 @@ impl Qnetd {
                 self.disconnect(socket);
             } else if peer.retry.is_some_and(|at| at <= now) {
                 let answer = self.decide_lms(now, socket);
-                if answer != Answer::WaitForReply {
+                if answer != VoteResult::WaitForReply {
                     self.send_vote(socket, answer);
                 }
             }
@@ -137,8 +137,8 @@ impl Qnetd {
                     (Algorithm::Lms, Some(ListKind::Membership | ListKind::Quorum)) => {
                         self.decide_lms(now, socket)
                     }
-                    _ if is_membership => Answer::WaitForReply,
-                    _ => Answer::NoChange,
+                    _ if is_membership => VoteResult::WaitForReply,
+                    _ => VoteResult::NoChange,
                 };
                 let (list, ring) = (request.list, self.peers[&socket].ring);
                 self.send(socket, &Message { list, ring, vote: Some(vote), ..reply(Kind::NodeListReply) });
@@ -192,7 +192,8 @@ impl Qnetd {
         });
         self.chosen = best.map(|(_, peer)| peer.members.clone()).unwrap_or_default();
         for socket in Vec::from_iter(self.clients().map(|(socket, _)| socket)) {
-            let refusal = (!self.chosen.contains(&socket.0)).then(|| self.send_vote(socket, Answer::Nack));
+            let refusal =
+                (!self.chosen.contains(&socket.0)).then(|| self.send_vote(socket, VoteResult::Nack));
             self.peer(socket).refusal = refusal;
         }
         self.grant();
@@ -205,30 +206,30 @@ impl Qnetd {
         let winners =
             self.clients().filter(|(_, peer)| !peer.members.is_empty() && peer.members == self.chosen);
         for socket in Vec::from_iter(winners.map(|(socket, _)| socket)) {
-            self.send_vote(socket, Answer::Ack);
+            self.send_vote(socket, VoteResult::Ack);
         }
     }
 
-    fn decide_lms(&mut self, now: SimTime, socket: Socket) -> Answer {
+    fn decide_lms(&mut self, now: SimTime, socket: Socket) -> VoteResult {
         let own = &self.peers[&socket];
         let best =
             self.clients().max_by_key(|((node, _), peer)| (self.clients_in(peer.ring), Reverse(*node)));
         let is_taken =
-            self.clients().any(|(_, peer)| peer.ring != own.ring && peer.answer == Some(Answer::Ack));
+            self.clients().any(|(_, peer)| peer.ring != own.ring && peer.answer == Some(VoteResult::Ack));
         let answer = match best {
-            _ if !self.is_stable(socket) => Answer::WaitForReply,
+            _ if !self.is_stable(socket) => VoteResult::WaitForReply,
             // A new client never takes the vote from another partition, and stays new.
-            _ if own.answer.is_none() && is_taken => return Answer::Nack,
-            Some((_, best)) if best.ring == own.ring => Answer::Ack,
-            _ => Answer::Nack,
+            _ if own.answer.is_none() && is_taken => return VoteResult::Nack,
+            Some((_, best)) if best.ring == own.ring => VoteResult::Ack,
+            _ => VoteResult::Nack,
         };
         let peer = self.peer(socket);
         (peer.answer, peer.retry) =
-            (Some(answer), (answer == Answer::WaitForReply).then(|| now + HEARTBEAT / 4));
+            (Some(answer), (answer == VoteResult::WaitForReply).then(|| now + HEARTBEAT / 4));
         answer
     }
 
-    fn send_vote(&mut self, socket: Socket, vote: Answer) -> u32 {
+    fn send_vote(&mut self, socket: Socket, vote: VoteResult) -> u32 {
         self.seq += 1;
         let (seq, ring) = (Some(self.seq), self.peers[&socket].ring);
         self.send(socket, &Message { seq, ring, vote: Some(vote), ..Message::new(Kind::VoteInfo) });

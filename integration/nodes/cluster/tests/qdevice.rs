@@ -1,30 +1,30 @@
 //! Two nodes and a real QNetd server, set up with `pvecm` alone: the cluster survives the loss of either node, and of the server.
 
-#[path = "../../../../services/quorum/tests/support/arbiter.rs"]
+#[path = "../../../../services/quorum/tests/support/qnetd.rs"]
 #[allow(clippy::unwrap_used, dead_code, reason = "helpers of tests: a failure ends the test")]
-pub(crate) mod arbiter;
+pub(crate) mod qnetd;
 
 use std::fs;
 
-use arbiter::Arbiter;
 use cluster_tests::{
     Lab, cli,
     qdevice::{until, until_witness},
     wait,
 };
 use playground::Node;
+use qnetd::Qnetd;
 use quorate_proto::quorum::v1::quorum_device::Vote;
 
 /// Signs the request as the server's administrator would, and enables the QDevice. Waits until these members have confirmed
 /// the change: losing one earlier would roll it back.
-pub(crate) async fn set_up(lab: &Lab, members: &[&Node], arbiter: &Arbiter, more: &[&str]) {
+pub(crate) async fn set_up(lab: &Lab, members: &[&Node], qnetd: &Qnetd, more: &[&str]) {
     let dir = tempfile::tempdir().expect("the directory for temporary files can be used");
     let at = |name: &str| dir.path().join(name).display().to_string();
     cli::done(lab.node(1), &["qdevice", "request", &at("csr")]).await;
-    let (ca, certificate) = arbiter.sign(&fs::read(at("csr")).expect("the request was written"));
+    let (ca, certificate) = qnetd.sign(&fs::read(at("csr")).expect("the request was written"));
     fs::write(at("ca"), ca).expect("writable");
     fs::write(at("crt"), certificate).expect("writable");
-    let port = arbiter.port().to_string();
+    let port = qnetd.port().to_string();
     let files = ["--ca", &at("ca"), "--certificate", &at("crt"), "--port", &port];
     // On the other node, because the key is in the config store.
     cli::done(lab.node(2), &[&["qdevice", "setup", "127.0.0.1"], &files[..], more].concat()).await;
@@ -39,12 +39,12 @@ pub(crate) async fn set_up(lab: &Lab, members: &[&Node], arbiter: &Arbiter, more
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_survive_the_loss_of_either_and_of_the_server() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let mut arbiter = Arbiter::start("req");
+    let mut qnetd = Qnetd::start("req");
     let lab = Lab::cluster(2).await;
-    set_up(&lab, &lab.all(), &arbiter, &[]).await;
+    set_up(&lab, &lab.all(), &qnetd, &[]).await;
     for node in lab.all() {
         until(node, &[1, 2], Vote::Granted).await;
     }
@@ -66,12 +66,12 @@ async fn two_nodes_survive_the_loss_of_either_and_of_the_server() {
         lab.settled(&lab.all()).await;
     }
 
-    arbiter.kill();
+    qnetd.kill();
     for node in lab.all() {
         until(node, &[1, 2], Vote::Unreachable).await;
     }
     cli::put(lab.node(1), "without-arbiter", "written together\n").await;
-    arbiter.restart();
+    qnetd.restart();
     until(lab.node(1), &[1, 2], Vote::Granted).await;
 
     cli::done(lab.node(1), &["qdevice", "remove"]).await;
@@ -105,10 +105,10 @@ async fn first_goes_on_alone(lab: &Lab, nodes: &[&Node], ids: &[u32]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_of_three_continues_and_nodes_join_and_leave_without_removing_the_qdevice() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let arbiter = Arbiter::start("req");
+    let qnetd = Qnetd::start("req");
     let lab = Lab::nodes(4).await;
     let [first, second, third, fourth] = [1, 2, 3, 4].map(|number| lab.node(number));
     cli::done(first, &["create", "lab"]).await;
@@ -117,7 +117,7 @@ async fn the_last_of_three_continues_and_nodes_join_and_leave_without_removing_t
     let three = [first, second, third];
     lab.settled(&three).await;
     // An odd number of nodes must be forced, and selects `lms`.
-    set_up(&lab, &three, &arbiter, &["--force"]).await;
+    set_up(&lab, &three, &qnetd, &["--force"]).await;
     for node in three {
         until(node, &[1, 2, 3], Vote::Granted).await;
         wait::votes_until(node, "3 votes and 2 of the device", |status| status.expected_votes == 5).await;
@@ -164,13 +164,13 @@ async fn the_last_of_three_continues_and_nodes_join_and_leave_without_removing_t
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_last_writer_gets_no_vote_although_the_ca_was_replaced_or_its_key_is_lost() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let arbiter = Arbiter::start("req");
+    let qnetd = Qnetd::start("req");
     let lab = Lab::cluster(2).await;
     let (member, removed) = (lab.node(1), lab.node(2));
-    set_up(&lab, &lab.all(), &arbiter, &[]).await;
+    set_up(&lab, &lab.all(), &qnetd, &[]).await;
     until_witness(removed).await;
     member.kill(None).await.expect("the node runs");
     until(removed, &[2], Vote::Granted).await;

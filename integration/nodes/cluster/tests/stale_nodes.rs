@@ -13,7 +13,7 @@ use playground::{Node, shell};
 use quorate_proto::{config::v1::get_status_response::State, quorum::v1::quorum_device::Vote};
 
 use crate::qdevice::{
-    arbiter::{self, Arbiter},
+    qnetd::{self, Qnetd},
     set_up,
 };
 
@@ -48,10 +48,10 @@ async fn assert_note(lab: &Lab, expected: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_a_qdevice_a_stale_node_waits_and_the_survivor_continues_after_a_reboot() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let mut server = Arbiter::start("req");
+    let mut server = Qnetd::start("req");
     let lab = Lab::cluster(2).await;
     let (survivor, stale) = (lab.node(1), lab.node(2));
     set_up(&lab, &lab.all(), &server, &[]).await;
@@ -112,7 +112,7 @@ async fn assert_read_only(node: &Node) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_node_that_reaches_only_the_qdevice_neither_writes_nor_costs_the_members_the_vote() {
-    if !networks::possible() || !arbiter::is_there() {
+    if !networks::possible() || !qnetd::is_installed() {
         return;
     }
     let (lab, _qnetd) = pair::with_qdevice().await;
@@ -190,10 +190,10 @@ async fn write_without_a_replica(lab: &Lab, fault: Signal, votes: u32) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_a_qdevice_a_hung_configd_blocks_no_write_and_waits_for_the_writer_when_it_resumes() {
-    if !arbiter::is_there() {
+    if !qnetd::is_installed() {
         return;
     }
-    let server = Arbiter::start("req");
+    let server = Qnetd::start("req");
     let lab = Lab::cluster(2).await;
     set_up(&lab, &lab.all(), &server, &[]).await;
     for node in lab.all() {

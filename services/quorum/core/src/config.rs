@@ -1,4 +1,4 @@
-//! What the engine is told about its cluster. It is not negotiated: nodes with different options come to
+//! The engine's configuration. It is not negotiated: nodes with different options come to
 //! different conclusions.
 
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub struct QuorumConfig {
     pub device: Option<DeviceConfig>,
 }
 
-/// An arbiter outside of the cluster.
+/// A quorum device: a QNetd server outside of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceConfig {
     /// Its votes. They are among the expected votes.

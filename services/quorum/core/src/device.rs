@@ -3,7 +3,7 @@
 //! Each node is a separate client, and counts the votes only if they were granted to it for the current ring. A node
 //! delays its sync messages until the server has decided, so that quorum does not flap during a ring change.
 //! Differs: corosync blocks the ring for up to `sync_timeout` (30 s) and stays quorate meanwhile; here the ring
-//! continues without the device's votes after [`ANSWER_WAIT`], and adds them when they arrive.
+//! continues without the device's votes after [`DEVICE_VOTE_WAIT`], and adds them when they arrive.
 //!
 //! A node that needs those votes loses quorum as soon as the server denies them, even during the sync, because the server
 //! may then grant them to another partition. Differs: corosync recalculates only after the sync.
@@ -28,7 +28,7 @@ use crate::{
 
 /// How long a node delays the ring's sync for the server's vote: well below membershipd's sync timeout, and several round
 /// trips on a LAN.
-pub const ANSWER_WAIT: Duration = Duration::from_millis(350);
+pub const DEVICE_VOTE_WAIT: Duration = Duration::from_millis(350);
 
 /// Name under which a device is registered. Source: corosync-qdevice(8), `votequorum_device_name`.
 const NAME: &str = "Qdevice";
@@ -111,7 +111,7 @@ impl Votequorum {
     pub(crate) fn begin_sync_messages(&mut self, now: Instant, ring: RingId) {
         let is_connected = self.config.device.is_some() && self.device.vote != DeviceVote::Unreachable;
         if is_connected {
-            self.device = Device { vote: DeviceVote::Undecided, held_until: Some(now + ANSWER_WAIT) };
+            self.device = Device { vote: DeviceVote::Undecided, held_until: Some(now + DEVICE_VOTE_WAIT) };
             self.flag_device_vote();
         } else {
             self.device.held_until = None;

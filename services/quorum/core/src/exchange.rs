@@ -1,4 +1,4 @@
-//! What nodes tell each other: messages in, messages out.
+//! The message exchange between nodes.
 //!
 //! Source: corosync `exec/votequorum.c`.
 
@@ -21,8 +21,8 @@ impl Votequorum {
             return;
         }
         match Message::from_wire(bytes) {
-            // Whether there is a device, and its votes, is for the own configuration to say. Differs: corosync
-            // takes the highest votes that it hears of.
+            // Only the local configuration defines the device and its votes. Differs: corosync
+            // takes the highest votes that it receives.
             Ok(
                 Message::NodeInfo(NodeInfo { node: 0, .. })
                 | Message::QdeviceRegistration(_)
@@ -113,8 +113,8 @@ impl Votequorum {
         }
     }
 
-    /// Says that this process is there, as new: it has not been quorate yet. Who hears it in a synchronised
-    /// ring answers with its own state. Source: corosync sends the same once at its start.
+    /// Announces this process as new: it has not been quorate yet. A node that receives this in a synchronised
+    /// ring responds with its own state. Source: corosync sends the same once at its start.
     pub(crate) fn announce(&mut self) {
         let own = self.own_info();
         let flags = own.flags.with(NodeFlags::FIRST, true).with(NodeFlags::QUORATE, false);

@@ -60,7 +60,7 @@ mod tests {
     const TWO_OF_THREE: Tally = Tally { votes: 2, nodes: 2, highest_expected: 3 };
 
     #[test]
-    fn less_than_the_votes_present_is_refused() {
+    fn less_than_the_votes_present_is_rejected() {
         let refusal = ExpectedRefusal::BelowPresent { expected: 1, present: 2 };
         assert_eq!(check(1, &TWO_OF_THREE, true, false), Err(refusal));
         assert_eq!(check(0, &TWO_OF_THREE, true, false), Err(ExpectedRefusal::Zero));

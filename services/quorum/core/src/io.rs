@@ -1,15 +1,15 @@
-//! What goes into the engine and what comes out.
+//! The engine's inputs and outputs.
 
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 
 use crate::{DeviceVote, ExpectedRefusal, QuorumConfig, Status};
 
-/// What happened.
+/// An event for the engine to handle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// A ring was formed and synchronises. Answered by [`Output::SyncMessages`], with a quorum device when that
-    /// has decided, at the latest after [`crate::ANSWER_WAIT`].
+    /// A ring was formed and synchronises. The response is [`Output::SyncMessages`], with a quorum device when that
+    /// has decided, at the latest after [`crate::DEVICE_VOTE_WAIT`].
     SyncStarted {
         /// The ring.
         ring: RingId,
@@ -34,12 +34,12 @@ pub enum Input {
     SyncAborted,
     /// There is no ring: the membership daemon is gone. Quorum ends at once.
     RingLost,
-    /// The operator says how many votes to expect. Answered by [`Output::ExpectedAccepted`] or
+    /// The operator overrides the expected votes. The response is [`Output::ExpectedAccepted`] or
     /// [`Output::ExpectedRefused`].
     SetExpected {
         /// Votes to expect, in the whole ring, until the next change of configuration.
         expected: u32,
-        /// For how many seconds, 0: without an end. The others are told; whoever knows the time ends it with [`Input::Reconfigure`].
+        /// Lifetime in seconds; 0 = unlimited. It is sent to the other nodes; the caller, which has the clock, ends it with [`Input::Reconfigure`].
         lifetime: u32,
     },
     /// The configuration was read again.
@@ -50,7 +50,7 @@ pub enum Input {
     CancelWaitForAll,
     /// This node is about to leave for good; with `allow_downscale` the others expect its votes no more.
     Leave,
-    /// What the quorum device says about a ring. About another ring than the present one it says nothing.
+    /// The quorum device's vote for a ring. Ignored unless that is the current ring.
     Device {
         /// The ring.
         ring: RingId,
@@ -61,7 +61,7 @@ pub enum Input {
     Timer,
 }
 
-/// What must be done.
+/// An action for the caller to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// The messages of this node for the synchronisation of this ring.
@@ -82,7 +82,7 @@ pub enum Output {
         /// The new expected votes.
         expected: u32,
     },
-    /// The new expected votes were refused; nothing changed.
+    /// The new expected votes were rejected; nothing changed.
     ExpectedRefused(ExpectedRefusal),
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct NewRing {
 }
 
 impl LastManStanding {
-    /// Starts the window anew if enough nodes are left; a window that runs goes on otherwise.
+    /// Restarts the window if enough nodes are left; otherwise a running window continues.
     pub(crate) fn arm(&mut self, now: Instant, window: Duration, ring: NewRing) {
         let enough = ring.members >= ring.quorum && ring.someone_left;
         let tie = ring.members <= ring.quorum && ring.has_tie_breaker;
@@ -44,7 +44,7 @@ impl LastManStanding {
         self.ends
     }
 
-    /// Whether the window is over; says so once.
+    /// Whether the window has expired; returns true only once.
     pub(crate) fn take_end(&mut self, now: Instant) -> bool {
         self.ends.take_if(|ends| *ends <= now).is_some()
     }

@@ -1,20 +1,20 @@
 //! Votes and quorum: corosync's votequorum as a state machine without I/O.
 //!
 //! Each node has votes; the part of the cluster that holds more than half of the expected votes is
-//! quorate and may act. The members of a ring tell each other their votes while the ring synchronises,
+//! quorate and may act. The members of a ring exchange their votes while the ring synchronises,
 //! with the messages of corosync's own engine, so that members running either agree.
 //!
-//! Never does: send packets, decide who is a member, fence, read files or clocks, speak with a quorum
-//! device (its answer is an input).
+//! Never does: send packets, decide who is a member, fence, read files or clocks, communicate with a quorum
+//! device (its vote is an input).
 //!
 //! Contract: one [`Input`], then [`Votequorum::poll_output`] until it returns `None`, in order. The engine
 //! wants [`Input::Timer`] when [`Votequorum::next_deadline`] has passed. After a restart it is given the
-//! messages of the current ring again (`SyncStarted`, messages, `SyncActivated`), asks the others for what
+//! messages of the current ring again (`SyncStarted`, messages, `SyncActivated`), queries the others for what
 //! they have learned since, and comes to the same result.
 //!
 //! Files: `votequorum.rs` (the machine: inputs, sync), `exchange.rs` (messages of other nodes and to them),
 //! `nodes.rs` (a record per node), `recalculate.rs` (votes to quorum), `tie_breaker.rs`,
-//! `last_man_standing.rs`, `device.rs` (the arbiter's votes), `expected.rs` (the operator's override), `config.rs`, `status.rs`,
+//! `last_man_standing.rs`, `device.rs` (the quorum device's votes), `expected.rs` (the operator's override), `config.rs`, `status.rs`,
 //! `message.rs` (wire format), `io.rs` (inputs and outputs).
 //!
 //! Sources: votequorum(5); corosync 3.1 `exec/votequorum.c` by its behaviour. Where this engine is stricter a
@@ -51,7 +51,7 @@ mod tie_breaker;
 mod votequorum;
 
 pub use config::{DeviceConfig, QuorumConfig, TieBreaker};
-pub use device::{ANSWER_WAIT, DeviceVote};
+pub use device::{DEVICE_VOTE_WAIT, DeviceVote};
 pub use expected::ExpectedRefusal;
 pub use io::{Input, Output, Stats};
 pub use nodes::NodeState;

@@ -34,7 +34,7 @@ const QDEVICE_REG_LEN: usize = 280;
 const QDEVICE_NAME_LEN: usize = 255;
 const QDEVICE_RECONFIGURE_LEN: usize = 528;
 
-/// State of a node as it tells others.
+/// State flags that a node announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NodeFlags(u32);
 
@@ -81,7 +81,7 @@ impl NodeFlags {
     }
 }
 
-/// What a node says about itself, or about its quorum device.
+/// A node's announcement of its own state, or of that of its quorum device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeInfo {
     /// The node; 0 is the quorum device.
@@ -94,7 +94,7 @@ pub struct NodeInfo {
     pub flags: NodeFlags,
 }
 
-/// What a reconfigure message changes on all members.
+/// The setting that a reconfigure message changes on all members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parameter {
     /// Expected votes of all members.
@@ -134,10 +134,10 @@ pub struct Reconfigure {
     pub node: u32,
     /// The new value.
     pub value: u32,
-    /// What gets it.
+    /// The setting to change.
     pub parameter: Parameter,
-    /// For how many seconds an operator wants it, 0: without an end. Stands in three bytes that corosync writes as 0 and never reads,
-    /// so at most [`LIFETIME_MAX`] are told.
+    /// Lifetime of an override in seconds; 0 = unlimited. Encoded in three bytes that corosync writes as 0 and never reads,
+    /// so it is capped at [`LIFETIME_MAX`].
     pub lifetime: u32,
 }
 
@@ -166,7 +166,7 @@ pub enum Message {
     QdeviceOther,
 }
 
-/// Why bytes are no votequorum message.
+/// Why a votequorum message does not decode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
     /// Shorter than its header.
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_of_another_size_is_refused() {
+    fn a_message_of_another_size_is_rejected() {
         let bytes = NodeInfo { node: 1, votes: 1, expected_votes: 1, flags: NodeFlags::default() }.to_wire();
         let size = |size, length| Err(MessageError::Size { id: 0x50000, size, length });
         assert_eq!(Message::from_wire(&bytes[..31]), size(32, 31));
@@ -344,7 +344,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_written_is_read(node: u32, votes: u32, expected_votes: u32, flags: u32, parameter: u8) {
+        fn messages_round_trip(node: u32, votes: u32, expected_votes: u32, flags: u32, parameter: u8) {
             let info = NodeInfo { node, votes, expected_votes, flags: NodeFlags(flags) };
             prop_assert_eq!(Message::from_wire(&info.to_wire()), Ok(Message::NodeInfo(info)));
             let (parameter, lifetime) = (Parameter::from_wire(parameter), flags & LIFETIME_MAX);

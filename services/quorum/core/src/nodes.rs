@@ -6,7 +6,7 @@ use quorate_types::NodeId;
 
 use crate::message::NodeFlags;
 
-/// Where a node is.
+/// Membership state of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeState {
     /// A member of the ring; its votes count.
@@ -17,7 +17,7 @@ pub enum NodeState {
     Leaving,
 }
 
-/// What is known about a node.
+/// The last known state of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) state: NodeState,
@@ -34,7 +34,7 @@ pub(crate) struct Tally {
     pub(crate) highest_expected: u32,
 }
 
-/// All records. They are never removed: a dead node keeps its votes until it tells others.
+/// All records. They are never removed: a dead node keeps its votes until it announces new ones.
 #[derive(Debug, Clone)]
 pub(crate) struct Nodes {
     me: NodeId,
@@ -62,7 +62,7 @@ impl Nodes {
         self.records.get_mut(&node)
     }
 
-    /// Puts a record in place of the one there was; says whether anything is different now.
+    /// Replaces a record; returns whether it changed.
     pub(crate) fn put(&mut self, node: NodeId, record: Record) -> bool {
         self.records.insert(node, record) != Some(record)
     }

@@ -4,12 +4,12 @@
 
 use crate::nodes::Tally;
 
-/// What a recalculation may do, from the least to the most.
+/// The changes that a recalculation may make, from most to least restrictive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Recalculation {
     /// Quorum stays or rises.
     Rise,
-    /// Quorum may also fall, to what the expected votes say.
+    /// Quorum may also fall, to the value derived from the expected votes.
     Fall,
     /// Expected votes are set to the number of nodes present, and quorum follows.
     ByNodes,

@@ -1,4 +1,4 @@
-//! What the engine tells its clients.
+//! The status that the engine reports to its clients.
 
 use quorate_types::{NodeId, RingId};
 
@@ -19,7 +19,7 @@ pub struct Status {
     pub total_votes: u32,
     /// Votes needed.
     pub quorum: u32,
-    /// Options in force, and whether quorate.
+    /// Active options, and whether quorate.
     pub flags: Flags,
     /// Every node ever seen, by id.
     pub nodes: Vec<NodeVotes>,
@@ -37,7 +37,7 @@ pub struct Status {
 pub struct ChangingRule {
     /// The member that would decide a tie.
     pub tie_breaker: Option<NodeId>,
-    /// An operator has said in this ring that its members are all that is to be expected.
+    /// An operator has overridden the expected votes in this ring, so that only its members are expected.
     pub is_forced: bool,
 }
 
@@ -46,7 +46,7 @@ pub struct ChangingRule {
 pub struct DeviceStatus {
     /// Its votes.
     pub votes: u32,
-    /// What it says; granted, they count here.
+    /// Its decision; the votes count on this node if granted.
     pub vote: DeviceVote,
 }
 
@@ -74,13 +74,13 @@ pub struct Flags {
 pub struct NodeVotes {
     /// The node.
     pub node: NodeId,
-    /// Its votes, as it last said.
+    /// Its votes, as last announced.
     pub votes: u32,
-    /// Where it is.
+    /// Its membership state.
     pub state: NodeState,
     /// Votes that it expects.
     pub expected_votes: u32,
-    /// What it last said about itself.
+    /// Its last announced flags.
     pub flags: NodeFlags,
 }
 

@@ -6,7 +6,7 @@
 //! corosync looks at the ring just before, so the losing half becomes quorate too if the same nodes form a
 //! ring once more, and a minority may win against a majority of votes in few nodes.
 //!
-//! The half must have been together ever since, and have met nobody who would decide in the place of its node: otherwise
+//! The half must have been together ever since, and have met no node that would decide in the place of its node: otherwise
 //! some of it were in a ring that others count from, with another node that decides.
 //!
 //! And as the half of an odd number may win, the smallest majority does not go on with the votes of a node
@@ -62,7 +62,7 @@ impl Extremes {
     }
 }
 
-/// What a decision needs to know.
+/// The inputs of a tie-break decision.
 pub(crate) struct Split<'a> {
     pub(crate) nodes: &'a Nodes,
     /// Votes present.

@@ -1,4 +1,4 @@
-//! No input in no order makes the engine panic or contradict itself.
+//! No sequence of inputs makes the engine panic or contradict itself.
 
 use std::time::{Duration, Instant};
 

@@ -23,9 +23,9 @@ use super::tls;
 const COMMANDS_MAX: usize = 64;
 /// Events that may wait for the driver.
 const EVENTS_MAX: usize = 16;
-/// Bytes read at a time: an answer has less than 200.
+/// Bytes read at a time: a reply has less than 200.
 const READ_SIZE: usize = 4096;
-/// How often a connected node asks whether it is still a member.
+/// How often a connected node verifies that it is still a member.
 pub(super) const VERIFY_EVERY: Duration = Duration::from_secs(10);
 
 /// The state directory of the node's identity.
@@ -144,11 +144,11 @@ async fn connect(
     let stream = connected.map_err(|source| ConnectionError::Connect { host, port, source })?;
     // Small messages must not wait for each other; a failure costs time only.
     let _ = stream.set_nodelay(true);
-    tell(events, Event::Connected).await?;
+    notify(events, Event::Connected).await?;
     let stream = converse(stream, commands, events).await?;
     let connector = tls::connector(root).await?;
     let stream = connector.connect(tls::server_name(), stream).await.map_err(ConnectionError::Handshake)?;
-    tell(events, Event::Secured).await?;
+    notify(events, Event::Secured).await?;
     // The client never starts TLS twice.
     converse(stream, commands, events).await?;
     Err(ConnectionError::Unused)
@@ -161,8 +161,8 @@ pub(super) async fn must_be_member(root: &Root) -> Result<(), ConnectionError> {
         return Ok(());
     }
     let mut clusterd = ClusterServiceClient::new(daemon_channel(root, "clusterd"));
-    let answer = clusterd.verify_membership(deadline(VerifyMembershipRequest {}, DEADLINE)).await;
-    let by = answer.map_err(ConnectionError::Standing)?.into_inner().denied_by;
+    let response = clusterd.verify_membership(deadline(VerifyMembershipRequest {}, DEADLINE)).await;
+    let by = response.map_err(ConnectionError::Standing)?.into_inner().denied_by;
     if by.is_empty() { Ok(()) } else { Err(ConnectionError::Removed { by }) }
 }
 
@@ -171,7 +171,7 @@ pub(super) fn has_identity(root: &Root) -> bool {
     root.state_dir(IDENTITY).exists()
 }
 
-async fn tell(events: &mpsc::Sender<Event>, event: Event) -> Result<(), ConnectionError> {
+async fn notify(events: &mpsc::Sender<Event>, event: Event) -> Result<(), ConnectionError> {
     events.send(event).await.map_err(|_| ConnectionError::Unused)
 }
 
@@ -195,7 +195,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                 if read? == 0 {
                     return Err(ConnectionError::Ended);
                 }
-                tell(events, Event::Received(buffer.freeze())).await?;
+                notify(events, Event::Received(buffer.freeze())).await?;
             }
         }
     }

@@ -56,7 +56,7 @@ pub(super) fn server_name() -> ServerName<'static> {
     ServerName::from(IpAddr::from(Ipv4Addr::UNSPECIFIED))
 }
 
-/// What opens a connection, with the certificates as they are on the disk now.
+/// Builds a TLS connector from the certificates currently on disk.
 pub(super) async fn connector(root: &Root) -> Result<TlsConnector, TlsError> {
     let path = root.qdevice_credentials();
     let bundle =
@@ -70,7 +70,7 @@ pub(super) async fn connector(root: &Root) -> Result<TlsConnector, TlsError> {
     let mut roots = RootCertStore::empty();
     roots.add(ca).map_err(TlsError::Use)?;
     let provider = Arc::new(ring::default_provider());
-    let verifier = Arc::new(Arbiter { roots, provider: provider.clone() });
+    let verifier = Arc::new(QnetdVerifier { roots, provider: provider.clone() });
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(TlsError::Use)?
@@ -83,7 +83,7 @@ pub(super) async fn connector(root: &Root) -> Result<TlsConnector, TlsError> {
 
 /// Accepts the server that the server's CA certifies as such.
 #[derive(Debug)]
-struct Arbiter {
+struct QnetdVerifier {
     roots: RootCertStore,
     provider: Arc<CryptoProvider>,
 }
@@ -94,7 +94,7 @@ fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     Some(name.to_owned())
 }
 
-impl ServerCertVerifier for Arbiter {
+impl ServerCertVerifier for QnetdVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_column_has_the_words_of_corosync() {
+    fn the_column_uses_the_abbreviations_of_corosync() {
         let ring = Flags { qdevice: true, ..Flags::default() };
         for (bits, text) in
             [(0, "NR"), (1, "NR"), (16, "NA,NV,NMW"), (48, "A,NV,NMW"), (112, "A,V,NMW"), (240, "A,V,MW")]

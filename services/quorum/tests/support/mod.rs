@@ -1,11 +1,11 @@
-//! A quorumd in this process, and a membershipd that does what the test says.
+//! A quorumd in this process, and a scripted membershipd.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a failure ends the test")]
 // Each test file is a crate of its own and uses a part of this.
 #![allow(dead_code)]
 
-pub(crate) mod arbiter;
-pub(crate) mod by_hand;
+pub(crate) mod manual_client;
+pub(crate) mod qnetd;
 
 use std::{
     fs,
@@ -25,7 +25,7 @@ use quorate_proto::{
         ListGroupsRequest, ListGroupsResponse, ListLinksRequest, ListLinksResponse, ListMembersRequest,
         ListMembersResponse, Member, ReloadRequest, ReloadResponse, ServiceEvent, WatchConfigurationsRequest,
         WatchConfigurationsResponse,
-        attach_service_request::Request as Asked,
+        attach_service_request::Request as ServiceRequest,
         membership_service_server::{MembershipService, MembershipServiceServer},
         service_event::{ConfigurationReloaded, Event, Message, RingDown, SyncActivated, SyncStarted},
     },
@@ -40,11 +40,11 @@ use tokio_stream::{Stream, StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
 /// How long a test waits for anything.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Awaits something that must happen.
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("waited in vain: {what}"))
+    timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("timed out: {what}"))
 }
 
 /// The text of a corosync.conf with these nodes (name, id, votes) and further lines of the quorum section.
@@ -105,7 +105,7 @@ impl Node {
         node
     }
 
-    /// Stops membershipd and waits until nobody listens any more.
+    /// Stops membershipd and waits until its socket is closed.
     pub(crate) async fn stop_membershipd(&mut self) {
         self.membershipd.shutdown.cancel();
         let gone = async {
@@ -152,7 +152,7 @@ impl Node {
 
     pub(crate) async fn watch(&self) -> Watch {
         let mut client = self.client();
-        let states = soon("quorumd answers", async {
+        let states = soon("quorumd responds", async {
             loop {
                 match client.watch(WatchRequest {}).await {
                     Ok(states) => return states.into_inner(),
@@ -193,7 +193,7 @@ impl Watch {
 
     /// The first state from now on for which this is true.
     pub(crate) async fn until(&mut self, wanted: impl Fn(&QuorumStatus) -> bool) -> QuorumStatus {
-        let found = timeout(PATIENCE, async {
+        let found = timeout(TIMEOUT, async {
             loop {
                 let state = self.next().await.unwrap();
                 if wanted(&state) {
@@ -215,7 +215,7 @@ pub(crate) struct Attached {
 }
 
 impl Attached {
-    pub(crate) async fn request(&mut self) -> Option<Asked> {
+    pub(crate) async fn request(&mut self) -> Option<ServiceRequest> {
         let request = soon("quorumd sends", self.requests.message()).await;
         request.ok().flatten().map(|request| request.request.unwrap())
     }
@@ -238,8 +238,8 @@ impl Attached {
         let started = SyncStarted { ring, members: ids.clone(), transitional: vec![ids[0]] };
         self.send(vec![Event::SyncStarted(started)]).await;
         let own = loop {
-            match self.request().await.expect("the answer to the start of the synchronisation") {
-                Asked::SyncMessages(own) if own.ring == ring => break own.messages,
+            match self.request().await.expect("the response to the start of the synchronisation") {
+                ServiceRequest::SyncMessages(own) if own.ring == ring => break own.messages,
                 _ => {}
             }
         };
@@ -264,7 +264,7 @@ impl Attached {
     /// Hands quorumd's next multicast back to it, as the ring does.
     pub(crate) async fn deliver_next_multicast(&mut self, from: u32) -> Bytes {
         loop {
-            if let Asked::Multicast(message) = self.request().await.expect("a multicast") {
+            if let ServiceRequest::Multicast(message) = self.request().await.expect("a multicast") {
                 self.send(vec![message_event(from, message.clone())]).await;
                 return message;
             }
@@ -310,7 +310,10 @@ impl MembershipService for Scripted {
     ) -> Result<Response<Self::AttachServiceStream>, Status> {
         let mut requests = request.into_inner();
         let first = requests.message().await?.and_then(|request| request.request);
-        assert!(matches!(first, Some(Asked::Attach(attach)) if attach.service == 5), "votequorum attaches");
+        assert!(
+            matches!(first, Some(ServiceRequest::Attach(attach)) if attach.service == 5),
+            "votequorum attaches"
+        );
         let (events, responses) = mpsc::channel(16);
         self.attached.send(Attached { requests, events }).expect("the test waits");
         let responses =

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 use quorum_core::{
-    ANSWER_WAIT, DeviceVote, ExpectedRefusal, Input, Output, QuorumConfig, Status, Votequorum,
+    DEVICE_VOTE_WAIT, DeviceVote, ExpectedRefusal, Input, Output, QuorumConfig, Status, Votequorum,
 };
 
 pub(crate) fn id(node: u32) -> NodeId {
@@ -20,19 +20,19 @@ pub(crate) struct Node {
     pub(crate) config: QuorumConfig,
     pub(crate) engine: Option<Votequorum>,
     tracking: Option<u32>,
-    /// Last word on `SetExpected`.
-    answer: Option<Result<u32, ExpectedRefusal>>,
+    /// Result of the last `SetExpected`.
+    result: Option<Result<u32, ExpectedRefusal>>,
     /// Last published state.
     pub(crate) status: Option<Status>,
     sync_messages: Vec<Bytes>,
     ring: Option<RingId>,
     /// The last ring that it was in, synchronised or not.
     installed: Option<RingId>,
-    /// What its quorum device says about whatever ring it is in.
+    /// Its quorum device's vote, for any ring.
     device: DeviceVote,
 }
 
-/// A synchronised ring and what was said in it, for those that start late.
+/// A synchronised ring and its messages, for engines that start late.
 #[derive(Default)]
 struct Ring {
     members: Vec<u32>,
@@ -46,7 +46,7 @@ pub(crate) struct Cluster {
     seq: u64,
     /// Multicasts under way: sender and message.
     wire: VecDeque<(u32, Bytes)>,
-    /// Whether an operator has taken safety into his own hands.
+    /// Whether an operator has overridden the safety rules.
     pub(crate) overridden: bool,
 }
 
@@ -71,7 +71,7 @@ impl Cluster {
                 config,
                 engine: None,
                 tracking: None,
-                answer: None,
+                result: None,
                 status: None,
                 sync_messages: Vec::new(),
                 ring: None,
@@ -118,7 +118,7 @@ impl Cluster {
         for (from, message) in log {
             self.input(node, Input::Message { from: id(from), message });
         }
-        // What it multicasts so far was told again, not asked for.
+        // Its multicasts so far result from the replay, not from a request.
         self.wire.clear();
         self.input(node, Input::SyncActivated { ring });
         self.deliver();
@@ -142,7 +142,7 @@ impl Cluster {
         self.deliver();
     }
 
-    /// A ring of these nodes that breaks when all have told their votes.
+    /// A ring of these nodes that breaks when all have sent their votes.
     pub(crate) fn abort_ring(&mut self, members: &[u32]) {
         self.break_ring(members, &[]);
     }
@@ -177,10 +177,10 @@ impl Cluster {
 
     pub(crate) fn set_expected(&mut self, node: u32, expected: u32) -> Result<u32, ExpectedRefusal> {
         self.input(node, Input::SetExpected { expected, lifetime: 0 });
-        let answer = self.node(node).answer.take().expect("SetExpected is always answered");
-        self.overridden |= answer.is_ok();
+        let result = self.node(node).result.take().expect("SetExpected always has a result");
+        self.overridden |= result.is_ok();
         self.deliver();
-        answer
+        result
     }
 
     pub(crate) fn cancel_wait(&mut self, node: u32) {
@@ -277,13 +277,13 @@ impl Cluster {
             self.input(member, Input::Device { ring, vote });
         }
         if members.iter().any(|member| self.node(*member).device == DeviceVote::Undecided) {
-            self.now += ANSWER_WAIT;
+            self.now += DEVICE_VOTE_WAIT;
             members.iter().for_each(|member| self.input(*member, Input::Timer));
         }
         ring
     }
 
-    /// What the quorum device says to a node from now on.
+    /// Sets the quorum device's vote for a node.
     pub(crate) fn device(&mut self, node: u32, vote: DeviceVote) {
         self.node(node).device = vote;
         if let Some(ring) = self.node(node).ring.filter(|_| self.is_up(node)) {
@@ -323,14 +323,14 @@ impl Cluster {
                 Output::SyncMessages { messages, .. } => state.sync_messages = messages,
                 Output::Multicast(message) => self.wire.push_back((node, message)),
                 Output::Changed(status) => {
-                    assert_eq!(status, engine.status(), "what is published is what is answered");
+                    assert_eq!(status, engine.status(), "the published status equals the queried one");
                     assert_eq!(status.quorate, status.flags.quorate);
                     assert!(!(status.quorate && status.waiting_for_all));
                     state.status = Some(status);
                 }
                 Output::StoreExpectedTracking(expected) => state.tracking = Some(expected),
-                Output::ExpectedAccepted { expected } => state.answer = Some(Ok(expected)),
-                Output::ExpectedRefused(refusal) => state.answer = Some(Err(refusal)),
+                Output::ExpectedAccepted { expected } => state.result = Some(Ok(expected)),
+                Output::ExpectedRefused(refusal) => state.result = Some(Err(refusal)),
             }
         }
     }

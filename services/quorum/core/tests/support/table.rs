@@ -100,8 +100,11 @@ impl Case {
     }
 
     fn finish(&self, name: &str, line: usize) {
-        let is_as_said = self.two_primaries_allowed == self.two_primaries_seen || self.cluster.overridden;
-        assert!(is_as_said, "{name}: the case before line {line} never shows the two primaries it allows");
+        let is_as_declared = self.two_primaries_allowed == self.two_primaries_seen || self.cluster.overridden;
+        assert!(
+            is_as_declared,
+            "{name}: the case before line {line} never shows the two primaries it allows"
+        );
     }
 
     fn config(&self, node: u32) -> QuorumConfig {
@@ -143,18 +146,18 @@ impl Case {
             ExpectedRefusal::QuorumWouldBeLost { .. } => "refused=quorum-lost",
             ExpectedRefusal::NotSynchronised => "refused=not-synchronised",
         });
-        if refusal == words.next() { Ok(()) } else { Err(format!("the answer was {refusal:?}")) }
+        if refusal == words.next() { Ok(()) } else { Err(format!("the result was {refusal:?}")) }
     }
 
     /// `device 1,2 granted`, for the ring that each node is in.
     fn device(&mut self, rest: &str) {
-        let (nodes, vote) = rest.split_once(' ').expect("device says what?");
+        let (nodes, vote) = rest.split_once(' ').expect("device needs nodes and a vote");
         let vote = match vote {
             "unreachable" => DeviceVote::Unreachable,
             "undecided" => DeviceVote::Undecided,
             "granted" => DeviceVote::Granted,
             "refused" => DeviceVote::Refused,
-            _ => panic!("no device says {vote}"),
+            _ => panic!("invalid device vote {vote}"),
         };
         numbers(nodes).into_iter().for_each(|node| self.cluster.device(node, vote));
     }
@@ -175,7 +178,7 @@ impl Case {
         Ok(())
     }
 
-    /// Made-up events of one node, the others are only spoken of.
+    /// Synthetic events for one node; the other nodes do not run.
     fn scripted(&mut self, word: &str, rest: &str) {
         let (node, rest) = rest.split_once(' ').unwrap_or((rest, ""));
         let node = number(node);

@@ -6,7 +6,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 pub(crate) const HEADER_LEN: usize = 6;
 
 /// The longest message that is accepted, header included: `max_client_receive_size` of both sides is the same by
-/// default. The longest answer of a QNetd server has less than 200 bytes.
+/// default. The longest reply of a QNetd server has less than 200 bytes.
 const MESSAGE_MAX: usize = 32 * 1024;
 
 /// The stream cannot be followed any further.
@@ -68,7 +68,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_stream_is_cut_at_the_same_places_however_it_arrives(
+        fn framing_does_not_depend_on_read_boundaries(
             messages in prop::collection::vec((any::<u16>(), prop::collection::vec(any::<u8>(), 0..40)), 0..6),
             chunk in 1usize..50,
         ) {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_is_too_long_is_refused_before_it_is_there() {
+    fn an_oversized_message_is_rejected_at_its_header() {
         let mut frames = Frames::default();
         frames.put(&[0, 9, 0xff, 0xff, 0xff, 0xff]);
         assert_eq!(frames.next_message(), Err(FrameError::TooLong(u64::from(u32::MAX) + 6)));

@@ -3,7 +3,7 @@
 //! The server is `corosync-qnetd`, on TCP port 5403. Every node reports its ring and its members, and the server grants
 //! its vote to one of the partitions that reach it. Sockets, TLS and vote counting are the caller's.
 //!
-//! Contract: one [`Input`], then [`Client::poll_output`] until it returns `None`, **in order**: a refusal
+//! Contract: one [`Input`], then [`Client::poll_output`] until it returns `None`, **in order**: a NACK
 //! ([`Output::Vote`]) precedes the reply ([`Output::Send`]) that lets the server vote for another partition.
 //! [`Input::Timer`] is due at [`Client::next_deadline`].
 //!
@@ -28,5 +28,5 @@ pub use frame::{FrameError, Frames};
 pub use io::{Input, NodeState, Output, Vote};
 pub use message::{DecodeError, ErrorCode, Kind, Message};
 
-/// Port of a QNetd server unless the configuration says otherwise.
+/// Port of a QNetd server unless configured otherwise.
 pub const PORT: u16 = 5403;

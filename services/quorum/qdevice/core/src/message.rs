@@ -88,7 +88,7 @@ pub enum TlsSupport {
     Required,
 }
 
-/// What a list of nodes is about.
+/// The type of a node list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListKind {
     /// The configured nodes, first time.
@@ -101,9 +101,9 @@ pub enum ListKind {
     Quorum,
 }
 
-/// A vote as it travels.
+/// The value of the vote field on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum VoteResult {
     /// For this part.
     Ack,
     /// Not for this partition.
@@ -127,7 +127,7 @@ pub enum Heuristics {
     Fail,
 }
 
-/// Why a QNetd server refuses. Unknown numbers are kept.
+/// The error code of a QNetd server. Unknown numbers are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ErrorCode(pub u16);
 
@@ -190,7 +190,7 @@ pub struct ListedNode {
 #[allow(missing_docs, reason = "the fields are those of the table above")]
 pub struct Message {
     pub kind: Kind,
-    /// Given by who asks; the answer has the same.
+    /// Chosen by the sender of a request; the reply repeats it.
     pub seq: Option<u32>,
     pub cluster: Option<String>,
     pub tls: Option<TlsSupport>,
@@ -213,14 +213,14 @@ pub struct Message {
     pub config_version: Option<u64>,
     pub list: Option<ListKind>,
     pub nodes: Vec<ListedNode>,
-    pub vote: Option<Answer>,
+    pub vote: Option<VoteResult>,
     pub quorate: Option<bool>,
     pub tie_breaker: Option<TieBreaker>,
     pub heuristics: Option<Heuristics>,
     pub keep_active_partition: Option<bool>,
 }
 
-/// Why bytes are no message.
+/// Why a message does not decode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// No type has this number.
@@ -237,12 +237,12 @@ pub enum DecodeError {
         /// Its length.
         length: usize,
     },
-    /// A field says what it cannot say.
+    /// A field has an invalid value.
     #[error("field {field} has the invalid value {value}")]
     Value {
         /// Number of the field.
         field: u16,
-        /// What it says.
+        /// The invalid value.
         value: u64,
     },
     /// A text is not UTF-8.

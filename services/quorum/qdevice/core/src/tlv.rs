@@ -5,7 +5,7 @@ use quorate_types::{NodeId, RingId};
 
 use crate::{
     Algorithm, NodeState, TieBreaker,
-    message::{Answer, DecodeError, ErrorCode, Heuristics, ListKind, ListedNode, TlsSupport},
+    message::{DecodeError, ErrorCode, Heuristics, ListKind, ListedNode, TlsSupport, VoteResult},
 };
 
 const SEQ: u16 = 0;
@@ -57,7 +57,7 @@ pub(crate) enum Field {
     State(NodeState),
     ListedNode(ListedNode),
     List(ListKind),
-    Vote(Answer),
+    Vote(VoteResult),
     Quorate(bool),
     TieBreaker(TieBreaker),
     Heuristics(Heuristics),
@@ -108,13 +108,13 @@ impl Field {
             RING => Self::Ring(value.ring()?),
             CONFIG_VERSION => Self::ConfigVersion(u64::from_be_bytes(value.array()?)),
             STATE => match value.u8()? {
-                // Said of a node of which nothing is said.
+                // The node's state is not set.
                 0 => return Ok(None),
                 _ => Self::State(value.one_of(&STATES)?),
             },
             LISTED_NODE => Self::ListedNode(value.listed_node()?),
             LIST => Self::List(value.one_of(&LISTS)?),
-            VOTE => Self::Vote(value.one_of(&ANSWERS)?),
+            VOTE => Self::Vote(value.one_of(&VOTE_RESULTS)?),
             QUORATE => Self::Quorate(value.one_of(&SWITCH)?),
             TIE_BREAKER => Self::TieBreaker(value.tie_breaker()?),
             HEURISTICS => Self::Heuristics(value.one_of(&OUTCOMES)?),
@@ -145,7 +145,7 @@ impl Field {
             Self::State(state) => put(out, STATE, &number_of(&STATES, state)),
             Self::ListedNode(node) => write_node(out, *node),
             Self::List(list) => put(out, LIST, &number_of(&LISTS, list)),
-            Self::Vote(answer) => put(out, VOTE, &number_of(&ANSWERS, answer)),
+            Self::Vote(result) => put(out, VOTE, &number_of(&VOTE_RESULTS, result)),
             Self::Quorate(is) => put(out, QUORATE, &number_of(&SWITCH, is)),
             Self::TieBreaker(rule) => put(out, TIE_BREAKER, &tie_breaker(*rule)),
             Self::Heuristics(outcome) => put(out, HEURISTICS, &number_of(&OUTCOMES, outcome)),
@@ -164,12 +164,12 @@ const LISTS: [(u8, ListKind); 4] = [
     (2, ListKind::Membership),
     (3, ListKind::Quorum),
 ];
-const ANSWERS: [(u8, Answer); 5] = [
-    (1, Answer::Ack),
-    (2, Answer::Nack),
-    (3, Answer::AskLater),
-    (4, Answer::WaitForReply),
-    (5, Answer::NoChange),
+const VOTE_RESULTS: [(u8, VoteResult); 5] = [
+    (1, VoteResult::Ack),
+    (2, VoteResult::Nack),
+    (3, VoteResult::AskLater),
+    (4, VoteResult::WaitForReply),
+    (5, VoteResult::NoChange),
 ];
 const OUTCOMES: [(u8, Heuristics); 3] =
     [(0, Heuristics::Undefined), (1, Heuristics::Pass), (2, Heuristics::Fail)];

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use qdevice_core::{
     Algorithm, Client, Config, Encryption, Frames, Input, Kind, Message, Output, TieBreaker, Vote,
-    message::{Answer, ListKind, TlsSupport},
+    message::{ListKind, TlsSupport, VoteResult},
 };
 use quorate_types::{NodeId, RingId};
 
@@ -58,7 +58,7 @@ impl World {
         self.put(Input::Ring { ring: ring(seq), members })
     }
 
-    fn says(&mut self, message: Message) -> Vec<Output> {
+    fn receive(&mut self, message: Message) -> Vec<Output> {
         let bytes: Bytes = message.to_wire();
         self.put(Input::Received(bytes))
     }
@@ -73,14 +73,14 @@ impl World {
         Self::granted_with(Algorithm::Ffsplit, &[1, 2])
     }
 
-    /// Answers the client's requests for some time, and those for the vote with `answer` for the ring `seq`.
-    fn serve(&mut self, seconds: u64, answer: Answer, seq: u64) -> Option<(u64, Option<RingId>)> {
+    /// Replies to the client's requests for some time; vote requests get `result` for the ring `seq`.
+    fn serve(&mut self, seconds: u64, result: VoteResult, seq: u64) -> Option<(u64, Option<RingId>)> {
         let end = self.now + Duration::from_secs(seconds);
         while let Some(due) = self.client.next_deadline().filter(|due| *due <= end) {
             for request in sent(&self.after(due - self.now)) {
-                self.says(match request.kind {
+                self.receive(match request.kind {
                     Kind::EchoRequest => Message { seq: request.seq, ..Message::new(Kind::EchoReply) },
-                    _ => Message { list: request.list, ..membership_reply(answer, seq) },
+                    _ => Message { list: request.list, ..membership_reply(result, seq) },
                 });
             }
         }
@@ -94,21 +94,21 @@ impl World {
         let mut world = Self { client, now: Instant::now() };
         world.ring(4, members);
         world.put(Input::Connected);
-        world.says(Message { tls: Some(TlsSupport::Unsupported), ..Message::new(Kind::PreinitReply) });
-        world.says(Message::new(Kind::InitReply));
-        world.says(vote(Answer::Ack, 4));
+        world.receive(Message { tls: Some(TlsSupport::Unsupported), ..Message::new(Kind::PreinitReply) });
+        world.receive(Message::new(Kind::InitReply));
+        world.receive(vote(VoteResult::Ack, 4));
         assert_eq!(world.client.vote(), Vote::Granted);
         world
     }
 }
 
-fn vote(answer: Answer, seq: u64) -> Message {
-    Message { seq: Some(9), vote: Some(answer), ring: Some(ring(seq)), ..Message::new(Kind::VoteInfo) }
+fn vote(result: VoteResult, seq: u64) -> Message {
+    Message { seq: Some(9), vote: Some(result), ring: Some(ring(seq)), ..Message::new(Kind::VoteInfo) }
 }
 
-fn membership_reply(answer: Answer, seq: u64) -> Message {
+fn membership_reply(result: VoteResult, seq: u64) -> Message {
     let list = Some(ListKind::Membership);
-    Message { vote: Some(answer), ring: Some(ring(seq)), list, ..Message::new(Kind::NodeListReply) }
+    Message { vote: Some(result), ring: Some(ring(seq)), list, ..Message::new(Kind::NodeListReply) }
 }
 
 fn sent(outputs: &[Output]) -> Vec<Message> {
@@ -134,11 +134,11 @@ fn the_handshake_precedes_the_membership_list() {
     assert!(outputs.contains(&Output::Connect { host: "arbiter".into(), port: 5403 }));
     assert_eq!(kinds(&world.put(Input::Connected)), [Kind::Preinit]);
     let outputs =
-        world.says(Message { tls: Some(TlsSupport::Supported), ..Message::new(Kind::PreinitReply) });
+        world.receive(Message { tls: Some(TlsSupport::Supported), ..Message::new(Kind::PreinitReply) });
     assert_eq!(kinds(&outputs), [Kind::StartTls]);
     assert_eq!(outputs.last(), Some(&Output::StartTls));
     assert_eq!(kinds(&world.put(Input::Secured)), [Kind::Init]);
-    let outputs = world.says(Message { fields: Some(vec![23]), ..Message::new(Kind::InitReply) });
+    let outputs = world.receive(Message { fields: Some(vec![23]), ..Message::new(Kind::InitReply) });
     assert_eq!(kinds(&outputs), [Kind::SetOption, Kind::NodeList, Kind::NodeList]);
     assert_eq!(world.client.vote(), Vote::Undecided);
 }
@@ -149,7 +149,7 @@ fn a_server_without_encryption_is_rejected_where_it_is_required() {
     world.ring(4, &[1, 2]);
     world.put(Input::Connected);
     let outputs =
-        world.says(Message { tls: Some(TlsSupport::Unsupported), ..Message::new(Kind::PreinitReply) });
+        world.receive(Message { tls: Some(TlsSupport::Unsupported), ..Message::new(Kind::PreinitReply) });
     assert!(outputs.contains(&Output::Close));
     assert!(world.client.summary().error.contains("does not offer TLS"));
 }
@@ -157,7 +157,7 @@ fn a_server_without_encryption_is_rejected_where_it_is_required() {
 #[test]
 fn a_nack_is_applied_before_it_is_acknowledged() {
     let mut world = World::granted();
-    let outputs = world.says(vote(Answer::Nack, 4));
+    let outputs = world.receive(vote(VoteResult::Nack, 4));
     assert_eq!(outputs[0], Output::Vote { ring: ring(4), vote: Vote::Refused });
     assert_eq!(kinds(&outputs[1..]), [Kind::VoteInfoReply]);
     assert_eq!(sent(&outputs)[0].seq, Some(9));
@@ -170,25 +170,25 @@ fn the_vote_of_a_ring_does_not_count_in_the_next_one_until_it_is_confirmed() {
     assert_eq!(outputs[0], Output::Vote { ring: ring(8), vote: Vote::Undecided });
 
     // Late messages about the previous ring.
-    world.says(vote(Answer::Ack, 4));
-    world.says(membership_reply(Answer::NoChange, 4));
+    world.receive(vote(VoteResult::Ack, 4));
+    world.receive(membership_reply(VoteResult::NoChange, 4));
     assert_eq!(world.client.vote(), Vote::Undecided);
 
-    world.says(membership_reply(Answer::WaitForReply, 8));
+    world.receive(membership_reply(VoteResult::WaitForReply, 8));
     assert_eq!(world.client.vote(), Vote::Undecided);
-    world.says(vote(Answer::Ack, 8));
+    world.receive(vote(VoteResult::Ack, 8));
     assert_eq!(world.client.vote(), Vote::Granted);
 }
 
 #[test]
-fn every_vote_is_answered_but_one_about_an_earlier_ring() {
+fn every_vote_is_acknowledged_except_one_for_an_earlier_ring() {
     let mut world = World::granted();
     world.ring(8, &[1]);
 
-    for answer in [Answer::Ack, Answer::Nack] {
-        assert_eq!(kinds(&world.says(vote(answer, 4))), []);
-        assert_eq!(kinds(&world.says(vote(answer, 8))), [Kind::VoteInfoReply]);
-        assert_eq!(kinds(&world.says(Message { ring: None, ..vote(answer, 4) })), [Kind::VoteInfoReply]);
+    for result in [VoteResult::Ack, VoteResult::Nack] {
+        assert_eq!(kinds(&world.receive(vote(result, 4))), []);
+        assert_eq!(kinds(&world.receive(vote(result, 8))), [Kind::VoteInfoReply]);
+        assert_eq!(kinds(&world.receive(Message { ring: None, ..vote(result, 4) })), [Kind::VoteInfoReply]);
     }
 }
 
@@ -196,7 +196,7 @@ fn every_vote_is_answered_but_one_about_an_earlier_ring() {
 fn no_change_confirms_the_last_vote_for_the_new_ring() {
     let mut world = World::granted();
     world.ring(8, &[1]);
-    world.says(membership_reply(Answer::NoChange, 8));
+    world.receive(membership_reply(VoteResult::NoChange, 8));
     assert_eq!(world.client.vote(), Vote::Granted);
 }
 
@@ -223,7 +223,7 @@ fn the_vote_ends_before_a_silent_server_times_the_node_out() {
 }
 
 #[test]
-fn nonsense_ends_the_connection() {
+fn an_invalid_message_ends_the_connection() {
     let mut world = World::granted();
     let outputs = world.put(Input::Received(Bytes::from_static(b"HTTP/1.1 400 Bad Request\r\n\r\n")));
     assert!(outputs.contains(&Output::Close));
@@ -242,19 +242,19 @@ fn a_changed_nodelist_is_sent_on_the_same_connection() {
 }
 
 #[test]
-fn a_tenure_outlasts_a_ring_but_not_a_refusal_for_any_ring_or_the_connection() {
+fn a_tenure_outlasts_a_ring_but_not_a_nack_for_any_ring_or_the_connection() {
     let tenure = |world: &World| world.client.tenure().map(|it| (it.number, it.exclusive_in));
     let mut world = World::granted();
     world.ring(8, &[1]);
-    world.says(membership_reply(Answer::WaitForReply, 8));
+    world.receive(membership_reply(VoteResult::WaitForReply, 8));
     assert_eq!(tenure(&world), Some((1, None)));
-    world.says(vote(Answer::Ack, 8));
+    world.receive(vote(VoteResult::Ack, 8));
     assert_eq!(tenure(&world), Some((1, Some(ring(8)))));
 
     // A paused node reads both at once.
     world.ring(12, &[1]);
     world.put(Input::Received(
-        [vote(Answer::Nack, 8).to_wire(), vote(Answer::Ack, 12).to_wire()].concat().into(),
+        [vote(VoteResult::Nack, 8).to_wire(), vote(VoteResult::Ack, 12).to_wire()].concat().into(),
     ));
     assert_eq!(tenure(&world), Some((2, Some(ring(12)))));
     world.after(2 * HEARTBEAT);
@@ -266,29 +266,29 @@ fn lms_partition(members: &[u32], waited: u64) -> World {
     let mut world = World::granted_with(Algorithm::Lms, &[1, 2, 3]);
     world.put(Input::Quorum { quorate: true, nodes: Vec::new() });
     world.ring(8, members);
-    world.serve(waited, Answer::WaitForReply, 8);
-    world.says(vote(Answer::Ack, 8));
+    world.serve(waited, VoteResult::WaitForReply, 8);
+    world.receive(vote(VoteResult::Ack, 8));
     world
 }
 
 #[test]
 fn with_lms_a_waiting_node_loses_its_tenure_before_another_partition_is_exclusive() {
-    assert_eq!(lms_partition(&[1], 16).serve(0, Answer::Ack, 8), Some((2, None)));
+    assert_eq!(lms_partition(&[1], 16).serve(0, VoteResult::Ack, 8), Some((2, None)));
     for (members, seconds) in [(&[1][..], 16), (&[1, 2], 2)] {
         let mut world = lms_partition(members, 15);
-        assert_eq!(world.serve(seconds, Answer::Ack, 8), Some((1, None)));
-        assert_eq!(world.serve(1, Answer::Ack, 8), Some((1, Some(ring(8)))));
+        assert_eq!(world.serve(seconds, VoteResult::Ack, 8), Some((1, None)));
+        assert_eq!(world.serve(1, VoteResult::Ack, 8), Some((1, Some(ring(8)))));
     }
 }
 
 #[test]
 fn with_lms_a_node_notices_that_the_server_prefers_another_partition_meanwhile() {
     let mut world = lms_partition(&[1], 0);
-    world.serve(10, Answer::Ack, 8);
-    world.serve(1, Answer::WaitForReply, 8);
-    world.says(vote(Answer::Ack, 8));
-    assert_eq!(world.serve(15, Answer::Ack, 8), Some((1, None)));
-    assert_eq!(world.serve(1, Answer::Nack, 8), None);
+    world.serve(10, VoteResult::Ack, 8);
+    world.serve(1, VoteResult::WaitForReply, 8);
+    world.receive(vote(VoteResult::Ack, 8));
+    assert_eq!(world.serve(15, VoteResult::Ack, 8), Some((1, None)));
+    assert_eq!(world.serve(1, VoteResult::Nack, 8), None);
 }
 
 #[test]
@@ -302,13 +302,13 @@ fn in_standby_a_client_does_not_connect_and_afterwards_it_does_at_once() {
 }
 
 #[test]
-fn standby_keeps_a_tenure_and_closes_the_connection_after_a_refusal() {
+fn standby_keeps_a_tenure_and_closes_the_connection_after_a_nack() {
     let mut world = World::granted();
     world.ring(8, &[1]);
     assert_eq!(world.put(Input::Standby(true)), []);
-    assert_eq!(world.serve(12, Answer::WaitForReply, 8), Some((1, None)));
+    assert_eq!(world.serve(12, VoteResult::WaitForReply, 8), Some((1, None)));
 
-    let outputs = world.says(vote(Answer::Nack, 8));
+    let outputs = world.receive(vote(VoteResult::Nack, 8));
     assert_eq!(outputs[0], Output::Vote { ring: ring(8), vote: Vote::Refused });
     assert_eq!(outputs.last(), Some(&Output::Close));
     assert_eq!(world.client.vote(), Vote::Refused);

@@ -6,7 +6,7 @@
 use proptest::{collection::vec, option, prelude::*};
 use qdevice_core::{
     Algorithm, Frames, Kind, Message, NodeState, TieBreaker,
-    message::{Answer, ErrorCode, Heuristics, ListKind, ListedNode, TlsSupport},
+    message::{ErrorCode, Heuristics, ListKind, ListedNode, TlsSupport, VoteResult},
 };
 use quorate_types::{NodeId, RingId};
 
@@ -61,9 +61,9 @@ fn the_captured_replies_are_parsed() {
         (Some(ErrorCode::NONE), Some(32768), Some(vec![0, 1, 2, 3]))
     );
     let vote = read(14, "0000 0004 00000001 0013 0001 01 000d 000c 000000010000000000000005");
-    assert_eq!((vote.vote, vote.ring), (Some(Answer::Ack), Some(RING)));
+    assert_eq!((vote.vote, vote.ring), (Some(VoteResult::Ack), Some(RING)));
     let list = read(11, "0000 0004 00000005 0012 0001 02 000d 000c 000000010000000000000005 0013 0001 05");
-    assert_eq!((list.list, list.vote), (Some(ListKind::Membership), Some(Answer::NoChange)));
+    assert_eq!((list.list, list.vote), (Some(ListKind::Membership), Some(VoteResult::NoChange)));
 }
 
 #[test]
@@ -103,18 +103,24 @@ fn message() -> impl Strategy<Value = Message> {
     let state =
         option::of(prop::sample::select(vec![NodeState::Member, NodeState::Dead, NodeState::Leaving]));
     let nodes = vec((node(), state).prop_map(|(node, state)| ListedNode { node, state }), 0..5);
-    let answers = vec![Answer::Ack, Answer::Nack, Answer::AskLater, Answer::WaitForReply, Answer::NoChange];
-    let says = (
+    let results = vec![
+        VoteResult::Ack,
+        VoteResult::Nack,
+        VoteResult::AskLater,
+        VoteResult::WaitForReply,
+        VoteResult::NoChange,
+    ];
+    let payload = (
         ring,
         any::<Option<u64>>(),
         nodes,
-        option::of(prop::sample::select(answers)),
+        option::of(prop::sample::select(results)),
         option::of(node().prop_map(TieBreaker::Node)),
         option::of(prop::sample::select(vec![Heuristics::Undefined, Heuristics::Pass, Heuristics::Fail])),
     );
-    (about, says).prop_map(|(about, says)| {
+    (about, payload).prop_map(|(about, payload)| {
         let (kind, seq, cluster, quorate, messages, error, node, heartbeat_ms) = about;
-        let (ring, config_version, nodes, vote, tie_breaker, heuristics) = says;
+        let (ring, config_version, nodes, vote, tie_breaker, heuristics) = payload;
         Message {
             seq,
             cluster,
@@ -146,7 +152,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_written_is_read(message in message()) {
+    fn messages_round_trip(message in message()) {
         let mut frames = Frames::new();
         frames.put(&message.to_wire());
         let (kind, fields) = frames.next_message().unwrap().unwrap();

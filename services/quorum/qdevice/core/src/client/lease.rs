@@ -1,7 +1,7 @@
 //! The validity of the QNetd server's vote, which echo requests renew.
 //!
 //! The server drops a client 1.5 heartbeats after its last message, and may then vote for another partition. The client
-//! must release the vote before that, so the vote expires 1.25 heartbeats after the last answered request was sent.
+//! must release the vote before that, so the vote expires 1.25 heartbeats after the last acknowledged request was sent.
 //! Differs: `corosync-qdevice` sends one request per heartbeat and waits for the reply until the next one is due, which
 //! is half a heartbeat longer than the server waits.
 
@@ -14,24 +14,24 @@ use std::{
 #[derive(Debug, Clone)]
 pub(crate) struct Lease {
     heartbeat: Duration,
-    /// Unanswered requests and their send times; at most those of one lease.
+    /// Unacknowledged requests and their send times; at most those of one lease.
     pending: VecDeque<(u32, Instant)>,
     next: Instant,
     /// The time of one additional request.
     extra: Option<Instant>,
-    heard: Instant,
+    last_acked: Instant,
 }
 
 impl Lease {
-    /// Starts a lease. `heard` is the send time of the last answered request.
-    pub(crate) fn new(heartbeat: Duration, heard: Instant, now: Instant) -> Self {
+    /// Starts a lease. `last_acked` is the send time of the last acknowledged request.
+    pub(crate) fn new(heartbeat: Duration, last_acked: Instant, now: Instant) -> Self {
         let pending = VecDeque::new();
-        Self { heartbeat, pending, next: now + heartbeat / 2, extra: None, heard }
+        Self { heartbeat, pending, next: now + heartbeat / 2, extra: None, last_acked }
     }
 
-    /// When the last answered request was sent.
-    pub(crate) fn heard(&self) -> Instant {
-        self.heard
+    /// When the last acknowledged request was sent.
+    pub(crate) fn last_acked(&self) -> Instant {
+        self.last_acked
     }
 
     /// Schedules one additional request.
@@ -40,7 +40,7 @@ impl Lease {
     }
 
     fn ends(&self) -> Instant {
-        self.heard + self.heartbeat + self.heartbeat / 4
+        self.last_acked + self.heartbeat + self.heartbeat / 4
     }
 
     fn due(&self) -> Instant {
@@ -73,7 +73,7 @@ impl Lease {
     pub(crate) fn record_reply(&mut self, seq: u32) {
         let Some(place) = self.pending.iter().position(|(request, _)| *request == seq) else { return };
         if let Some((_, sent)) = self.pending.drain(..=place).next_back() {
-            self.heard = sent;
+            self.last_acked = sent;
         }
     }
 }

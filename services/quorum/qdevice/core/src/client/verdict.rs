@@ -4,14 +4,14 @@ use quorate_types::RingId;
 
 use crate::{
     Vote,
-    message::{Answer, Kind, ListKind, Message},
+    message::{Kind, ListKind, Message, VoteResult},
 };
 
 /// The server's last decision on one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Verdict {
     /// Whether it was a grant, for any ring; `None` while it has not decided.
-    word: Option<bool>,
+    granted: Option<bool>,
     /// Whether it applies to the current ring.
     is_present: bool,
 }
@@ -19,7 +19,7 @@ pub(super) struct Verdict {
 impl Verdict {
     /// The effective vote.
     pub(super) const fn vote(self) -> Vote {
-        match (self.is_present, self.word) {
+        match (self.is_present, self.granted) {
             (true, Some(true)) => Vote::Granted,
             (true, Some(false)) => Vote::Refused,
             _ => Vote::Undecided,
@@ -40,11 +40,11 @@ impl Verdict {
         let is_about_members =
             message.kind == Kind::NodeListReply && message.list == Some(ListKind::Membership);
         match message.vote {
-            Some(Answer::Ack) => self.word = Some(true),
-            Some(Answer::Nack) => self.word = Some(false),
-            Some(Answer::AskLater | Answer::WaitForReply) => self.word = None,
-            Some(Answer::NoChange) if is_about_members => {}
-            Some(Answer::NoChange) | None => return,
+            Some(VoteResult::Ack) => self.granted = Some(true),
+            Some(VoteResult::Nack) => self.granted = Some(false),
+            Some(VoteResult::AskLater | VoteResult::WaitForReply) => self.granted = None,
+            Some(VoteResult::NoChange) if is_about_members => {}
+            Some(VoteResult::NoChange) | None => return,
         }
         self.is_present |= is_about_ring;
     }

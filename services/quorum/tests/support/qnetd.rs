@@ -9,34 +9,34 @@ use std::{
 };
 
 /// Whether corosync-qnetd is installed. If not, the test is reported as not run.
-pub(crate) fn is_there() -> bool {
-    let is_there = Command::new("corosync-qnetd").arg("-v").output().is_ok();
-    if !is_there {
+pub(crate) fn is_installed() -> bool {
+    let is_installed = Command::new("corosync-qnetd").arg("-v").output().is_ok();
+    if !is_installed {
         test_support::skip::not_tested("corosync-qnetd is needed: scripts/install-deps system");
     }
-    is_there
+    is_installed
 }
 
-/// An arbiter on loopback, killed when it is dropped.
-pub(crate) struct Arbiter {
+/// A QNetd server on loopback, killed when it is dropped.
+pub(crate) struct Qnetd {
     dir: tempfile::TempDir,
     port: u16,
     tls: &'static str,
     process: Option<Child>,
 }
 
-impl Arbiter {
+impl Qnetd {
     /// Starts one; `tls` is its option `-s`.
     pub(crate) fn start(tls: &'static str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        // The port is free now, and nobody else on this machine asks for it by number.
+        // The port is free now, and no other process binds it explicitly.
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let mut arbiter = Self { dir, port, tls, process: None };
+        let mut qnetd = Self { dir, port, tls, process: None };
         if tls != "off" {
-            arbiter.make_certificates();
+            qnetd.make_certificates();
         }
-        arbiter.restart();
-        arbiter
+        qnetd.restart();
+        qnetd
     }
 
     pub(crate) fn restart(&mut self) {
@@ -56,7 +56,7 @@ impl Arbiter {
         self.process = Some(process.expect("corosync-qnetd is installed: scripts/install-deps system"));
     }
 
-    /// It tells nobody when it is ready.
+    /// Polls the port, because the server has no readiness notification.
     pub(crate) async fn until_listening(&self) {
         let address = ("127.0.0.1", self.port);
         let connect = move || tokio::net::TcpStream::connect(address);
@@ -83,12 +83,12 @@ impl Arbiter {
         self.dir.path().join("nssdb")
     }
 
-    /// What `corosync-qnetd-certutil -i` does, which knows one place only.
+    /// Equivalent to `corosync-qnetd-certutil -i`, whose directory is fixed.
     fn make_certificates(&self) {
         let database = self.database();
         fs::create_dir(&database).unwrap();
         fs::write(self.dir.path().join("password"), "").unwrap();
-        fs::write(self.dir.path().join("noise"), "the chance of a test needs not be good").unwrap();
+        fs::write(self.dir.path().join("noise"), "a test does not need good entropy").unwrap();
         self.certutil(&["-N"], "");
         let ca =
             ["-S", "-n", "QNet CA", "-s", "CN=QNet CA", "-x", "-t", "CT,,", "-m", "101", "-v", "1200", "-2"];
@@ -97,7 +97,7 @@ impl Arbiter {
         self.certutil(&[&server[..], &["-t", "u,u,u", "-m", "102", "-v", "1200"]].concat(), "");
     }
 
-    fn certutil(&self, arguments: &[&str], answers: &str) -> Vec<u8> {
+    fn certutil(&self, arguments: &[&str], input: &str) -> Vec<u8> {
         use std::io::Write as _;
         let path = |name: &str| self.dir.path().join(name);
         let mut command = Command::new("certutil");
@@ -108,7 +108,7 @@ impl Arbiter {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("certutil is installed: scripts/install-deps system");
         // certutil may have ended without reading.
-        let _ = child.stdin.take().unwrap().write_all(answers.as_bytes());
+        let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         let output = child.wait_with_output().unwrap();
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         output.stdout
@@ -131,7 +131,7 @@ impl Arbiter {
     }
 }
 
-impl Drop for Arbiter {
+impl Drop for Qnetd {
     fn drop(&mut self) {
         self.kill();
     }

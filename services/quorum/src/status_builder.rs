@@ -13,7 +13,7 @@ use crate::{
     reason,
 };
 
-/// What is known about the ring.
+/// The last known state of the ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Ring {
     /// There is none, for this reason.
@@ -24,9 +24,9 @@ pub(crate) enum Ring {
     Synchronised,
 }
 
-/// Remembers since when things are as they are.
+/// Builds the API status, and records when quorum and each node's membership last changed.
 #[derive(Debug)]
-pub(crate) struct Board {
+pub(crate) struct StatusBuilder {
     quorate: bool,
     quorate_since: SystemTime,
     seen: BTreeMap<NodeId, Seen>,
@@ -36,11 +36,11 @@ pub(crate) struct Board {
 #[derive(Debug)]
 struct Seen {
     is_member: bool,
-    said_good_bye: bool,
+    left_cleanly: bool,
     since: SystemTime,
 }
 
-impl Board {
+impl StatusBuilder {
     pub(crate) fn new(now: SystemTime) -> Self {
         Self { quorate: false, quorate_since: now, seen: BTreeMap::new() }
     }
@@ -51,7 +51,7 @@ impl Board {
             if let Some(seen) = self.seen.get_mut(&departure.node)
                 && !seen.is_member
             {
-                seen.said_good_bye |= departure.left_cleanly;
+                seen.left_cleanly |= departure.left_cleanly;
             }
         }
     }
@@ -126,19 +126,19 @@ impl Board {
     ) -> QuorumNode {
         let is_member = present && *state == NodeState::Member;
         if is_member {
-            let first = Seen { is_member: true, said_good_bye: false, since: now };
+            let first = Seen { is_member: true, left_cleanly: false, since: now };
             self.seen.entry(*node).or_insert(first);
         }
         if let Some(seen) = self.seen.get_mut(node) {
             if seen.is_member != is_member {
-                *seen = Seen { is_member, said_good_bye: false, since: now };
+                *seen = Seen { is_member, left_cleanly: false, since: now };
             }
-            seen.said_good_bye |= *state == NodeState::Leaving;
+            seen.left_cleanly |= *state == NodeState::Leaving;
         }
         let (state, since) = match self.seen.get(node) {
             None => (State::Unseen, None),
             Some(Seen { is_member: true, since, .. }) => (State::Member, Some((*since).into())),
-            Some(Seen { said_good_bye: true, since, .. }) => (State::Leaving, Some((*since).into())),
+            Some(Seen { left_cleanly: true, since, .. }) => (State::Leaving, Some((*since).into())),
             Some(Seen { since, .. }) => (State::Dead, Some((*since).into())),
         };
         let device = if is_member { column(*flags, ring) } else { String::new() };

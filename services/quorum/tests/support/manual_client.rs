@@ -1,4 +1,4 @@
-//! The client of a quorum device with a real connection, which hears the arbiter only when the test lets it.
+//! The client of a quorum device with a real connection, whose incoming messages the test delivers explicitly.
 
 use std::{
     collections::VecDeque,
@@ -12,30 +12,30 @@ use qdevice_core::{
 };
 use quorate_types::{NodeId, RingId};
 
-use super::{PATIENCE, arbiter::Arbiter};
+use super::{TIMEOUT, qnetd::Qnetd};
 
 /// One of the nodes 1 and 2.
-pub(crate) struct ByHand {
+pub(crate) struct ManualClient {
     client: Client,
     stream: TcpStream,
     frames: Frames,
-    /// What the arbiter has said, and the client has not heard yet.
-    under_way: VecDeque<Message>,
+    /// Messages from the server that are not yet delivered to the client.
+    in_flight: VecDeque<Message>,
 }
 
 fn ids(nodes: &[u32]) -> Vec<NodeId> {
     nodes.iter().map(|node| NodeId::new(*node).unwrap()).collect()
 }
 
-impl ByHand {
-    /// Connects from ring 8 of both nodes. The arbiter must be listening.
-    pub(crate) fn connect(arbiter: &Arbiter, me: u32) -> Self {
+impl ManualClient {
+    /// Connects from ring 8 of both nodes. The server must be listening.
+    pub(crate) fn connect(qnetd: &Qnetd, me: u32) -> Self {
         let long = Duration::from_secs(60);
         let client = Client::new(Config {
             cluster: "demo".into(),
             me: NodeId::new(me).unwrap(),
             host: "127.0.0.1".into(),
-            port: arbiter.port(),
+            port: qnetd.port(),
             encryption: Encryption::Off,
             algorithm: Algorithm::Ffsplit,
             tie_breaker: TieBreaker::Lowest,
@@ -45,41 +45,41 @@ impl ByHand {
             nodes: ids(&[1, 2]),
             config_version: 1,
         });
-        let stream = TcpStream::connect(("127.0.0.1", arbiter.port())).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        let mut node = Self { client, stream, frames: Frames::new(), under_way: VecDeque::new() };
+        let stream = TcpStream::connect(("127.0.0.1", qnetd.port())).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut node = Self { client, stream, frames: Frames::new(), in_flight: VecDeque::new() };
         node.ring(8, &[1, 2]);
         node.put(Input::Connected);
         node
     }
 
-    /// Enters a ring, and tells the arbiter.
+    /// Enters a ring, and notifies the server.
     pub(crate) fn ring(&mut self, seq: u64, members: &[u32]) {
         self.put(Input::Ring { ring: RingId { rep: members[0], seq }, members: ids(members) });
     }
 
-    /// Waits until the arbiter has dealt with all that this node has said; its answers stay under way.
-    pub(crate) fn until_heard(&mut self) {
+    /// Waits until the server has processed all messages of this node; its replies stay in flight.
+    pub(crate) fn until_processed(&mut self) {
         let echo = Message { seq: Some(u32::MAX), ..Message::new(Kind::EchoRequest) };
         self.stream.write_all(&echo.to_wire()).unwrap();
         loop {
             match self.read() {
                 message if message.kind == Kind::EchoReply => return,
-                message => self.under_way.push_back(message),
+                message => self.in_flight.push_back(message),
             }
         }
     }
 
-    /// Hears what is under way.
-    pub(crate) fn hear(&mut self) {
-        while let Some(message) = self.under_way.pop_front() {
+    /// Delivers the messages in flight.
+    pub(crate) fn deliver(&mut self) {
+        while let Some(message) = self.in_flight.pop_front() {
             self.put(Input::Received(message.to_wire()));
         }
     }
 
-    /// Hears the arbiter until that is what counts.
+    /// Delivers the server's messages until the client has this vote.
     pub(crate) fn until_vote(&mut self, vote: Vote) {
-        self.hear();
+        self.deliver();
         while self.client.vote() != vote {
             let message = self.read();
             self.put(Input::Received(message.to_wire()));
@@ -101,8 +101,8 @@ impl ByHand {
                 return Message::from_wire(kind, &fields).unwrap();
             }
             let mut bytes = [0; 1024];
-            let length = self.stream.read(&mut bytes).expect("the arbiter says more");
-            assert!(length > 0, "the arbiter has closed the connection");
+            let length = self.stream.read(&mut bytes).expect("the server sends another message");
+            assert!(length > 0, "the server has closed the connection");
             self.frames.put(&bytes[..length]);
         }
     }
