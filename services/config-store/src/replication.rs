@@ -19,8 +19,8 @@ use tonic::{Request, Response, Status};
 
 use crate::handle::ReplicaHandle;
 
-/// Timeout for connecting to a gateway. After it the learner tries another node, and then the ring.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for connecting to a gateway. The learner's own timeout usually ends the call first; on a slow network, it may be this long.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed when no request has come for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 

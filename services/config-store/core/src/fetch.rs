@@ -10,7 +10,8 @@ use quorate_types::NodeId;
 use crate::{
     checksum::Checksum,
     epoch::Epoch,
-    message::{BUCKETS, WANT_MAX, numbers, put_numbers},
+    log::ChainHash,
+    message::{BUCKETS, PIECE_MAX, WANT_MAX, numbers, put_numbers},
     wire::{Put, Reader, WireError},
 };
 
@@ -25,14 +26,22 @@ pub(crate) struct Request {
 /// The kind of a request, with its arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Query {
-    /// Take a snapshot at this place in the group's order, and start its index of the buckets that differ from these sums.
-    Open { epoch: Epoch, sums: Vec<u64> },
-    /// Start a stream of these entries.
-    Entries(Vec<u64>),
+    /// Take a snapshot at this place in the group's order. Its first stream has the log, and an index of the
+    /// buckets that differ from these sums.
+    Open { epoch: Epoch, log_end: LogEnd, sums: Vec<u64> },
+    /// Start a stream of these entries, and return its first piece.
+    Entries { inodes: Vec<u64>, bytes_max: usize },
     /// The next piece of the stream.
-    Next,
+    Next { bytes_max: usize },
     /// Drop the snapshot. It has no response.
     Close,
+}
+
+/// The last version in a learner's log, and the hash of its history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LogEnd {
+    pub(crate) version: u64,
+    pub(crate) chain: ChainHash,
 }
 
 /// The source's response.
@@ -58,6 +67,8 @@ pub(crate) struct Header {
     /// Its position in the epoch.
     pub(crate) position: u64,
     pub(crate) checksum: Checksum,
+    /// The learner's history is a prefix of the source's, so the stream has only the log records after it.
+    pub(crate) continues_log: bool,
     /// Where the source takes point-to-point requests; empty if it has published no address.
     pub(crate) address: String,
 }
@@ -68,16 +79,22 @@ impl Request {
         out.put_u32_le(self.learner.get());
         out.put_u64_le(self.transfer);
         match &self.query {
-            Query::Open { epoch, sums } => {
+            Query::Open { epoch, log_end, sums } => {
                 out.put_u8(1);
                 out.put_epoch(*epoch);
+                out.put_u64_le(log_end.version);
+                out.put_slice(&log_end.chain);
                 put_numbers(&mut out, sums);
             }
-            Query::Entries(inodes) => {
+            Query::Entries { inodes, bytes_max } => {
                 out.put_u8(2);
                 put_numbers(&mut out, inodes);
+                out.put_count(*bytes_max);
             }
-            Query::Next => out.put_u8(3),
+            Query::Next { bytes_max } => {
+                out.put_u8(3);
+                out.put_count(*bytes_max);
+            }
             Query::Close => out.put_u8(4),
         }
         out.freeze()
@@ -87,15 +104,27 @@ impl Request {
         let mut reader = Reader::new(bytes);
         let (learner, transfer) = (reader.node()?, reader.u64()?);
         let query = match reader.u8()? {
-            1 => Query::Open { epoch: reader.epoch()?, sums: numbers(&mut reader, BUCKETS)? },
-            2 => Query::Entries(numbers(&mut reader, WANT_MAX)?),
-            3 => Query::Next,
+            1 => Query::Open {
+                epoch: reader.epoch()?,
+                log_end: LogEnd { version: reader.u64()?, chain: reader.array()? },
+                sums: numbers(&mut reader, BUCKETS)?,
+            },
+            2 => Query::Entries {
+                inodes: numbers(&mut reader, WANT_MAX)?,
+                bytes_max: piece_size(&mut reader)?,
+            },
+            3 => Query::Next { bytes_max: piece_size(&mut reader)? },
             4 => Query::Close,
             value => return Err(WireError::Unknown { what: "snapshot request", value: value.into() }),
         };
         reader.finish()?;
         Ok(Self { learner, transfer, query })
     }
+}
+
+/// Reads a requested piece size, and limits it to what a message can carry.
+fn piece_size(reader: &mut Reader) -> Result<usize, WireError> {
+    Ok((reader.u32()? as usize).clamp(1, PIECE_MAX))
 }
 
 impl Response {
@@ -110,6 +139,7 @@ impl Response {
         if let Some(header) = header {
             out.put_u64_le(header.position);
             out.put_slice(&header.checksum.to_bytes());
+            out.put_u8(header.continues_log.into());
             out.put_short(header.address.as_bytes());
         }
         out.put_u8((*last).into());
@@ -125,6 +155,7 @@ impl Response {
             1 => Some(Header {
                 position: reader.u64()?,
                 checksum: Checksum::from_bytes(reader.array()?),
+                continues_log: reader.flag("continues_log")?,
                 address: reader.text("address")?,
             }),
             2 => None,
@@ -144,20 +175,25 @@ mod tests {
 
     fn queries() -> impl Strategy<Value = Query> {
         let epoch = any::<(u64, u32, u32)>().prop_map(|(seq, rep, round)| Epoch { seq, rep, round });
+        let log_end = any::<(u64, ChainHash)>().prop_map(|(version, chain)| LogEnd { version, chain });
         prop_oneof![
-            (epoch, vec(any::<u64>(), 0..9)).prop_map(|(epoch, sums)| Query::Open { epoch, sums }),
-            vec(any::<u64>(), 0..9).prop_map(Query::Entries),
-            Just(Query::Next),
+            (epoch, log_end, vec(any::<u64>(), 0..9)).prop_map(|(epoch, log_end, sums)| Query::Open {
+                epoch,
+                log_end,
+                sums
+            }),
+            (vec(any::<u64>(), 0..9), 1..=PIECE_MAX)
+                .prop_map(|(inodes, bytes_max)| Query::Entries { inodes, bytes_max }),
+            (1..=PIECE_MAX).prop_map(|bytes_max| Query::Next { bytes_max }),
             Just(Query::Close),
         ]
     }
 
     fn chunks() -> impl Strategy<Value = Chunk> {
-        let header = any::<(u64, [u8; 32], String)>().prop_map(|(position, sum, address)| Header {
-            position,
-            checksum: Checksum::from_bytes(sum),
-            address,
-        });
+        let header =
+            any::<(u64, [u8; 32], bool, String)>().prop_map(|(position, sum, continues_log, address)| {
+                Header { continues_log, position, checksum: Checksum::from_bytes(sum), address }
+            });
         (option::of(header), any::<bool>(), vec(any::<u8>(), 0..40)).prop_map(|(header, last, bytes)| Chunk {
             header,
             last,

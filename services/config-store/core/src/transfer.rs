@@ -14,7 +14,7 @@ use crate::{
     entry::Entry,
     epoch::{Epoch, Epochs},
     log::{ChainHash, Log, Record},
-    message::{BUCKETS, PIECE_MAX, StreamKind, epochs, put_epochs},
+    message::{BUCKETS, StreamKind, epochs, put_epochs},
     tree::{FILE_CEILING, Root, Tree},
     wire::{Put, Reader, WireError},
 };
@@ -170,8 +170,15 @@ impl Job {
         Self::new(to, StreamKind::Delta, items)
     }
 
-    /// The index of all buckets whose sums differ, with the whole log.
-    pub(crate) fn index(to: NodeId, sums: &[u64], history: History, tree: &Tree, log: &Log) -> Self {
+    /// The index of all buckets whose sums differ, with the log after version `since`.
+    pub(crate) fn index(
+        to: NodeId,
+        since: u64,
+        sums: &[u64],
+        history: History,
+        tree: &Tree,
+        log: &Log,
+    ) -> Self {
         let ours = bucket_sums(tree);
         let differs = |bucket: usize| sums.get(bucket) != Some(&ours[bucket]);
         let buckets: Vec<u16> = (0..BUCKETS).filter(|bucket| differs(*bucket)).map(|b| b as u16).collect();
@@ -179,7 +186,7 @@ impl Job {
             Lazy::Ready(Box::new(Item::History(history))),
             Lazy::Ready(Box::new(Item::Buckets(buckets))),
         ]);
-        items.extend(log.after(0).map(|record| Lazy::Record(record.version())));
+        items.extend(log.after(since).map(|record| Lazy::Record(record.version())));
         let indexed = tree.entries().filter(|entry| differs(bucket_of(entry.inode())));
         items.extend(indexed.map(|entry| Lazy::Index(entry.inode())));
         Self::new(vec![to], StreamKind::Index, items)
@@ -192,15 +199,15 @@ impl Job {
     }
 
     /// The next piece; the transfer ends with the one marked `last`.
-    pub(crate) fn next_piece(&mut self, tree: &Tree, log: &Log) -> Piece {
-        while self.buffer.len() < PIECE_MAX
+    pub(crate) fn next_piece(&mut self, tree: &Tree, log: &Log, bytes_max: usize) -> Piece {
+        while self.buffer.len() < bytes_max
             && let Some(lazy) = self.items.pop_front()
         {
             if let Some(item) = lazy.item(tree, log) {
                 self.buffer.put_long(&item.encode());
             }
         }
-        let length = self.buffer.len().min(PIECE_MAX);
+        let length = self.buffer.len().min(bytes_max);
         let bytes = self.buffer.split_to(length).freeze();
         let first = !std::mem::replace(&mut self.started, true);
         let last = self.buffer.is_empty() && self.items.is_empty();
@@ -268,6 +275,7 @@ mod tests {
 
     use super::*;
     use crate::{
+        message::PIECE_MAX,
         operation::{Expect, Operation},
         quorum::tests::node,
     };
@@ -289,7 +297,7 @@ mod tests {
     fn run(job: &mut Job, tree: &Tree) -> (Received, usize) {
         let (log, mut received, mut bytes) = (Log::default(), Received::default(), 0);
         loop {
-            let piece = job.next_piece(tree, &log);
+            let piece = job.next_piece(tree, &log, PIECE_MAX);
             assert!(piece.bytes.len() <= PIECE_MAX);
             bytes += piece.bytes.len();
             received.add(&piece.bytes).unwrap();
@@ -313,11 +321,11 @@ mod tests {
     fn a_transfer_of_everything_comes_in_pieces() {
         let tree = tree(600);
         let mut job = Job::delta(vec![node(2)], 1, history(&tree), &tree, &Log::default());
-        let first = job.next_piece(&tree, &Log::default());
+        let first = job.next_piece(&tree, &Log::default(), PIECE_MAX);
         assert!(first.first && !first.last);
-        let second = job.next_piece(&tree, &Log::default());
+        let second = job.next_piece(&tree, &Log::default(), PIECE_MAX);
         assert!(!second.first && !second.last);
-        let third = job.next_piece(&tree, &Log::default());
+        let third = job.next_piece(&tree, &Log::default(), PIECE_MAX);
         assert!(third.last);
     }
 
@@ -336,7 +344,7 @@ mod tests {
         let extra = ours.get(&"extra".parse().unwrap()).unwrap().inode();
 
         // when
-        let mut job = Job::index(node(2), &bucket_sums(&ours), history(&theirs), &theirs, &Log::default());
+        let mut job = Job::index(node(2), 0, &bucket_sums(&ours), history(&theirs), &theirs, &Log::default());
         let (received, _) = run(&mut job, &theirs);
 
         // then
@@ -348,7 +356,7 @@ mod tests {
     #[test]
     fn without_sums_everything_is_compared() {
         let tree = tree(50);
-        let mut job = Job::index(node(2), &[], history(&tree), &tree, &Log::default());
+        let mut job = Job::index(node(2), 0, &[], history(&tree), &tree, &Log::default());
         let (received, _) = run(&mut job, &tree);
         assert_eq!((received.buckets.len(), received.index.len()), (BUCKETS, 50));
         assert_eq!(received.compare(&tree), (vec![], vec![]));

@@ -2,9 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use config_store_core::{Epoch, Level, Message, Signed, Space, State};
+use bytes::Bytes;
+use config_store_core::{Epoch, Input, LOG_WINDOW, Level, Message, Signed, Space, State};
 
 use crate::world::{Calls, Event, World, node};
 
@@ -29,7 +30,9 @@ fn with_learner(files: usize) -> World {
     write_files(&mut world, files, 1);
     world.calls = Calls::Held;
     wipe(&mut world, 3);
-    fetch_pieces(&mut world, 1);
+    while world.replica(node(3)).catch_up_progress().unwrap().entries_total.is_none() {
+        fetch_pieces(&mut world, 1);
+    }
     assert_eq!(world.replica(node(3)).catch_up_progress().unwrap().entries_total, Some(files));
     world
 }
@@ -79,6 +82,11 @@ fn assert_stored(world: &mut World, id: u32) {
     assert_eq!(world.replica(node(id)).tree().checksum(), checksum);
 }
 
+fn assert_same_log(world: &World) {
+    let log = |id| world.replica(node(id)).log().after(0);
+    assert!(log(3).eq(log(1)));
+}
+
 fn ring_bytes(world: &World) -> usize {
     let size = |event: &Event| if let Event::Message { payload, .. } = event { payload.len() } else { 0 };
     world.components[0].order.iter().map(size).sum()
@@ -94,8 +102,8 @@ fn a_wiped_node_delays_no_write_and_enters_the_running_epoch() {
         fetch_pieces(&mut world, 1);
     }
     let progress = world.replica(node(3)).catch_up_progress().unwrap();
-    assert_eq!((progress.entries, progress.entries_total, progress.is_direct), (26, Some(40), true));
-    assert_eq!(progress.bytes, 26 * FILE_BYTES);
+    assert_eq!((progress.entries, progress.entries_total, progress.is_direct), (23, Some(40), true));
+    assert_eq!(progress.bytes, 23 * FILE_BYTES);
     finish(&mut world);
 
     assert_eq!(world.ids().into_iter().map(|id| world.replica(id).epoch()).collect::<Vec<_>>(), [epoch; 3]);
@@ -151,37 +159,109 @@ fn without_a_reachable_gateway_the_snapshot_comes_through_the_ring() {
     assert!(ring_bytes(&world) - sent > 20 * FILE_BYTES);
 }
 
-/// Node 7 of seven has lost its disk, and its next two sources hang: before or after they open their snapshots.
-fn time_with_two_hung_sources(after_opening: bool) -> Duration {
-    let mut world = synced(7);
+/// Runs until this node is in sync, and returns how long that took. `step` runs every 100 ms.
+fn time_to_sync(world: &mut World, id: u32, mut step: impl FnMut(&mut World)) -> Duration {
+    let started = world.now;
+    loop {
+        step(world);
+        world.drain();
+        if world.replica(node(id)).state() == State::Synced {
+            return world.now - started;
+        }
+        assert!(world.now - started < Duration::from_secs(100), "the learner does not catch up");
+        world.pass(Duration::from_millis(100));
+    }
+}
+
+fn source_of(world: &World, id: u32) -> Option<u32> {
+    world.replica(node(id)).catch_up_progress().map(|progress| progress.source.get())
+}
+
+/// The last of this many nodes has lost its disk, and its first direct call is held.
+fn with_last_wiped(count: u32) -> World {
+    let mut world = synced(count);
     write_files(&mut world, 2, 1);
     world.calls = Calls::Held;
-    wipe(&mut world, 7);
-    let source = |world: &World| world.replica(node(7)).catch_up_progress().unwrap().source;
-    let (first, started) = (source(&world), world.now);
-    let next = [1, 2].map(|step| node((first.get() + step - 1) % 6 + 1));
-    if !after_opening {
-        next.iter().for_each(|id| world.machines.get_mut(id).unwrap().stopped = true);
-    }
-    world.calls = Calls::Failing;
-    world.fetch(node(7));
-    world.calls = Calls::Held;
-    world.drain();
-    assert_eq!(source(&world), next[0]);
-    while next.contains(&source(&world)) && world.now - started < Duration::from_secs(60) {
-        world.pass(Duration::from_millis(100));
+    wipe(&mut world, count);
+    world
+}
+
+/// Serves a learner's direct calls, except those to a stopped node, which hang.
+fn serve_calls(world: &mut World, id: u32) {
+    loop {
+        let mut calls = std::mem::take(&mut world.machines.get_mut(&node(id)).unwrap().fetches);
+        calls.retain(|(peer, ..)| !world.machines[peer].stopped);
+        world.machines.get_mut(&node(id)).unwrap().fetches = calls;
+        if !world.fetch(node(id)) {
+            return;
+        }
         world.drain();
     }
-    world.calls = Calls::Served;
-    world.drain();
-    assert_eq!(world.replica(node(7)).state(), State::Synced);
-    world.now - started
 }
 
 #[test]
-fn two_hung_sources_cost_a_learner_at_most_half_of_an_ha_lease() {
-    let times = [false, true].map(time_with_two_hung_sources);
-    assert_eq!(times, [2, 5].map(Duration::from_secs));
+fn three_sources_that_hang_in_turn_cost_a_learner_less_than_half_of_an_ha_lease() {
+    for (after_opening, millis) in [(false, 3500), (true, 4500)] {
+        let mut world = with_last_wiped(9);
+        let mut hung = BTreeSet::new();
+        let time = time_to_sync(&mut world, 9, |world| {
+            if after_opening {
+                world.drain_alone(node(9));
+                world.drain_alone(node(source_of(world, 9).unwrap()));
+            }
+            hung.extend(source_of(world, 9).filter(|_| hung.len() < 3));
+            set_stopped(world, &Vec::from_iter(hung.clone()), true);
+            world.drain();
+            serve_calls(world, 9);
+        });
+        assert_eq!((hung.len(), time), (3, Duration::from_millis(millis)));
+    }
+}
+
+#[test]
+fn many_sources_that_hang_at_once_cost_one_timeout_while_another_node_writes() {
+    let mut world = with_last_wiped(15);
+    assert_eq!(source_of(&world, 15), Some(2));
+    set_stopped(&mut world, &[2, 3, 4, 5, 6, 7], true);
+    let time = time_to_sync(&mut world, 15, |world| {
+        world.put(node(9), "lease", b"x");
+        world.drain();
+        serve_calls(world, 15);
+    });
+    assert_eq!(time, Duration::from_millis(1500));
+}
+
+#[test]
+fn a_late_response_makes_a_learner_wait_longer_for_the_next_source() {
+    let mut world = with_last_wiped(3);
+    set_stopped(&mut world, &[1, 2], true);
+    world.calls = Calls::Failing;
+    world.fetch(node(3));
+    world.calls = Calls::Served;
+    let first = source_of(&world, 3).unwrap();
+    // Each source takes 1.4 s to open its snapshot. The second is asked after 1 s.
+    let mut millis = 0;
+    let time = time_to_sync(&mut world, 3, |world| {
+        set_stopped(world, &[first], millis < 1400);
+        set_stopped(world, &[3 - first], millis < 2400);
+        millis += 100;
+    });
+    assert_eq!(time, Duration::from_millis(2400));
+    assert_eq!(world.replica(node(first)).stats().snapshots_served, 1);
+}
+
+#[test]
+fn a_learner_waits_longer_when_all_sources_are_slow() {
+    let mut world = with_last_wiped(3);
+    // Both process their messages once in 5 s.
+    let mut steps = 0;
+    let time = time_to_sync(&mut world, 3, |world| {
+        steps += 1;
+        set_stopped(world, &[1, 2], steps % 50 != 0);
+        world.drain();
+        serve_calls(world, 3);
+    });
+    assert_eq!(time, Duration::from_millis(4900));
 }
 
 #[test]
@@ -201,50 +281,148 @@ fn on_a_slow_ring_a_source_has_three_times_the_delivery_time_of_the_request() {
     assert_ne!(source(&world), queried);
 }
 
-/// The state after 5 s of a node that has missed some writes, if all its direct calls hang and its messages take this long to reach the others.
-fn with_hanging_calls(transit: Duration) -> State {
-    let mut world = synced(3);
-    write_files(&mut world, 2, 1);
-    world.kill_process(node(3));
-    world.drain();
-    write_files(&mut world, 2, 2);
+#[test]
+fn a_learner_whose_direct_calls_all_hang_uses_the_ring_after_three_seconds() {
+    let mut wiped = with_last_wiped(3);
+    let mut returning = synced(3);
+    returning.kill_process(node(3));
+    returning.drain();
+    write_files(&mut returning, 2, 2);
+    returning.calls = Calls::Held;
+    returning.start_process(node(3));
+    returning.drain();
+    for world in [&mut wiped, &mut returning] {
+        assert_eq!(time_to_sync(world, 3, |_| {}), Duration::from_secs(3));
+        assert!(world.same_trees());
+    }
+}
+
+/// Takes the learner's oldest direct call, and returns the source's response to it.
+fn next_response(world: &mut World) -> Option<(u64, Bytes)> {
+    let (peer, transfer, request) = world.machines.get_mut(&node(3)).unwrap().fetches.pop_front()?;
+    let source = world.machines.get_mut(&peer).unwrap().replica.as_mut().unwrap();
+    Some((transfer, source.serve(request).unwrap()))
+}
+
+#[test]
+fn a_learner_uses_the_ring_if_only_small_direct_responses_arrive() {
+    let time = time_to_sync(&mut with_last_wiped(3), 3, |world| {
+        world.drain();
+        while let Some((transfer, response)) = next_response(world).filter(|(_, bytes)| bytes.len() < 9000) {
+            world.input(node(3), Input::Fetched { transfer, response: Some(response) });
+        }
+    });
+    assert_eq!(time, Duration::from_secs(3));
+}
+
+#[test]
+fn a_long_transfer_leaves_the_ring_when_direct_calls_work_again() {
+    let mut world = with_learner(100);
+    world.calls = Calls::Failing;
+    let is_direct = |world: &World| world.replica(node(3)).catch_up_progress().unwrap().is_direct;
+    let step = |world: &mut World| {
+        [3, 1, 2].into_iter().for_each(|id| world.drain_alone(node(id)));
+        world.pass(Duration::from_millis(500));
+    };
+    while is_direct(&world) {
+        step(&mut world);
+    }
     world.calls = Calls::Held;
-    world.start_process(node(3));
-    world.drain();
-    for _ in 0..2 {
-        assert!(world.replica(node(3)).catch_up_progress().unwrap().is_direct);
-        world.pass(Duration::from_millis(2500));
-        world.drain_alone(node(3));
-        world.pass(transit);
+    let started = world.now;
+    while !is_direct(&world) {
+        step(&mut world);
+    }
+    assert_eq!(world.now - started, Duration::from_secs(10));
+    let sent = ring_bytes(&world);
+    finish(&mut world);
+    assert!(ring_bytes(&world) - sent < 1000, "{}", ring_bytes(&world) - sent);
+}
+
+/// The time of a message on a link that takes 12 s for 256 KiB.
+fn slow_link_time(bytes: u64) -> Duration {
+    Duration::from_millis(bytes * 12_000 / (256 * 1024))
+}
+
+fn bytes_served(world: &World) -> u64 {
+    [1, 2].iter().map(|id| world.replica(node(*id)).stats().transfer_bytes_sent).sum()
+}
+
+#[test]
+fn a_learner_behind_a_slow_link_takes_small_pieces_and_stays_off_the_ring() {
+    let mut world = with_learner(3);
+    let (sent, started) = (ring_bytes(&world), world.now);
+    while let Some((transfer, response)) = next_response(&mut world) {
+        world.pass(slow_link_time(response.len() as u64));
+        world.input(node(3), Input::Fetched { transfer, response: Some(response) });
         world.drain();
     }
-    world.replica(node(3)).state()
+    assert!(world.all_synced() && world.same_trees());
+    assert!(ring_bytes(&world) - sent < 1000, "{}", ring_bytes(&world) - sent);
+    assert!(world.now - started < slow_link_time(301_000), "{:?}", world.now - started);
 }
 
 #[test]
-fn a_returning_node_whose_direct_calls_all_hang_uses_the_ring_unless_that_is_slow() {
-    assert_eq!(with_hanging_calls(Duration::ZERO), State::Synced);
-    assert_eq!(with_hanging_calls(Duration::from_millis(200)), State::Synchronising);
-}
-
-#[test]
-fn a_learner_behind_a_slow_link_waits_longer_and_stays_off_the_ring() {
-    let mut world = with_learner(3);
-    let sent = ring_bytes(&world);
-    // Each call takes 12 s.
-    for _ in 0..10 {
-        let is_pending = |world: &World| !world.machines[&node(3)].fetches.is_empty();
-        if is_pending(&world) {
-            for _ in 0..12 {
-                world.pass(Duration::from_secs(1));
-                world.drain();
-            }
-            world.fetch(node(3));
-            world.drain();
-        }
+fn a_piece_on_a_slow_ring_delays_other_messages_for_less_than_half_a_second() {
+    let mut world = with_last_wiped(3);
+    world.calls = Calls::Failing;
+    let mut longest = Duration::ZERO;
+    for _ in 0..200 {
+        let served = bytes_served(&world);
+        world.drain_alone(node(3));
+        [1, 2].into_iter().for_each(|id| world.drain_alone(node(id)));
+        let time = slow_link_time(bytes_served(&world) - served);
+        longest = longest.max(time);
+        world.pass(time);
     }
     assert!(world.all_synced() && world.same_trees());
-    assert!(ring_bytes(&world) - sent < 30_000, "{}", ring_bytes(&world) - sent);
+    assert_eq!(longest, slow_link_time(8 * 1024));
+}
+
+#[test]
+fn a_returning_node_fetches_only_the_log_records_that_it_lacks() {
+    let mut world = synced(3);
+    for index in 0..500 {
+        world.put(node(1), "old", index.to_string().as_bytes());
+        world.drain();
+    }
+    world.kill_process(node(3));
+    world.drain();
+    write_files(&mut world, 1, 1);
+    world.start_process(node(3));
+    finish(&mut world);
+
+    let stats = world.replica(node(3)).stats();
+    assert_eq!((stats.snapshots_adopted, stats.divergences), (1, 0));
+    assert!(stats.transfer_bytes_received < FILE_BYTES as u64 + 1000, "{}", stats.transfer_bytes_received);
+    assert_stored(&mut world, 3);
+    assert_same_log(&world);
+}
+
+#[test]
+fn a_learners_log_covers_the_same_window_however_much_it_has_missed() {
+    let write = |world: &mut World, count: u64| {
+        for index in 0..count {
+            world.put(node(1), "counter", index.to_string().as_bytes());
+            if index % 100 == 0 {
+                world.drain();
+            }
+        }
+        world.drain();
+    };
+    let mut world = synced(3);
+    write(&mut world, 100);
+    for missed in [LOG_WINDOW - 50, LOG_WINDOW] {
+        world.kill_process(node(3));
+        world.drain();
+        write(&mut world, missed - 1);
+        write_files(&mut world, 1, missed as u8);
+        world.start_process(node(3));
+        finish(&mut world);
+        assert_eq!(world.replica(node(3)).stats().snapshots_adopted, 1);
+        assert_stored(&mut world, 3);
+        assert_same_log(&world);
+        finish(&mut world);
+    }
 }
 
 #[test]
@@ -266,7 +444,7 @@ fn a_learner_keeps_fetched_contents_when_the_ring_changes() {
 fn a_learner_that_crashes_is_still_blank_and_its_staged_contents_are_removed() {
     let mut world = with_learner(40);
     fetch_pieces(&mut world, 10);
-    assert_eq!(content_keys(&world, 3), 26);
+    assert_eq!(content_keys(&world, 3), 23);
 
     // Node 2 leaves. It and the lost disk may have held the only copies of a write.
     world.power_off(node(3));
@@ -340,6 +518,7 @@ fn a_learner_keeps_its_own_writes_as_a_conflict_copy() {
 
     assert_eq!(world.replica(node(3)).stats().snapshots_adopted, 1);
     assert_eq!((world.content(node(3), "mine"), world.conflict_keys(node(3))), (None, 3));
+    assert_same_log(&world);
     assert_stored(&mut world, 3);
 }
 

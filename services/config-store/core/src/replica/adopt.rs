@@ -39,6 +39,8 @@ pub(super) struct Goal {
     pub(super) common: u64,
     /// The local tree does not match its history, so every replaced entry goes into the conflict copy.
     pub(super) diverged: bool,
+    /// The received records follow this replica's log instead of replacing it.
+    pub(super) continues_log: bool,
 }
 
 /// The winner's state, ready to replace this one.
@@ -63,7 +65,13 @@ impl Replica {
         let version = self.tree.version();
         let Update { target, catch_up, diverged, .. } = self.update()?;
         let common = if let CatchUp::Index { common } = catch_up { *common } else { version };
-        Ok(Goal { checksum: target.checksum, chain: target.chain, common, diverged: *diverged })
+        Ok(Goal {
+            checksum: target.checksum,
+            chain: target.chain,
+            common,
+            diverged: *diverged,
+            continues_log: false,
+        })
     }
 
     pub(super) fn request_index(&mut self, all: bool) {
@@ -130,7 +138,11 @@ impl Replica {
     ) -> Result<(), AdoptError> {
         let history = received.history.ok_or(AdoptError::Incomplete)?;
         let first = received.records.first().map_or(history.root.version.saturating_add(1), Record::version);
-        let base = Log::new(first.saturating_sub(1), history.chain);
+        let base = if goal.continues_log {
+            self.log.clone()
+        } else {
+            Log::new(first.saturating_sub(1), history.chain)
+        };
         let log = extended(base, received.records)?;
         let adoption = self.prepare(history, log, received.entries, surplus, goal)?;
         self.stats.indexes_adopted += 1;

@@ -10,7 +10,7 @@ use quorate_types::NodeId;
 use super::{Replica, phase::Phase};
 use crate::{
     epoch::Epoch,
-    fetch::{Chunk, Header, Query, Request, Response},
+    fetch::{Chunk, Header, LogEnd, Query, Request, Response},
     log::Log,
     message::Message,
     path::ConfigPath,
@@ -61,20 +61,34 @@ impl Replica {
             Query::Open { .. } if from == me => return self.snapshot_taken(now, transfer),
             Query::Close => return,
             _ if to != me => return,
-            Query::Open { epoch, sums } => self.open_snapshot(from, transfer, epoch, &sums),
-            Query::Entries(_) | Query::Next => self.continue_stream(request),
+            Query::Open { epoch, log_end, sums } => self.open_snapshot(from, transfer, epoch, log_end, &sums),
+            Query::Entries { .. } | Query::Next { .. } => self.continue_stream(request),
         };
         self.send_bulk(Message::Fetched { to: from, response: Response { transfer, chunk }.encode() });
     }
 
-    fn open_snapshot(&mut self, learner: NodeId, transfer: u64, epoch: Epoch, sums: &[u64]) -> Option<Chunk> {
+    fn open_snapshot(
+        &mut self,
+        learner: NodeId,
+        transfer: u64,
+        epoch: Epoch,
+        log_end: LogEnd,
+        sums: &[u64],
+    ) -> Option<Chunk> {
         let (history, address) = (self.history(), self.address());
         let Phase::Active(active) = &mut self.phase else { return None };
         if active.epoch != epoch {
             return None;
         }
-        let header = Header { position: active.ledger.position(), checksum: self.tree.checksum(), address };
-        let job = Job::index(learner, sums, history, &self.tree, &self.log);
+        let continues_log = self.log.get(log_end.version).is_some_and(|record| record.chain == log_end.chain);
+        let since = if continues_log { log_end.version } else { 0 };
+        let header = Header {
+            position: active.ledger.position(),
+            checksum: self.tree.checksum(),
+            continues_log,
+            address,
+        };
+        let job = Job::index(learner, since, sums, history, &self.tree, &self.log);
         let snapshot = Snapshot { transfer, tree: self.tree.clone(), log: self.log.clone(), job };
         active.snapshots.insert(learner, snapshot);
         self.stats.snapshots_served += 1;
@@ -85,13 +99,16 @@ impl Replica {
     fn continue_stream(&mut self, Request { learner, transfer, query }: Request) -> Option<Chunk> {
         let Phase::Active(active) = &mut self.phase else { return None };
         let snapshot = active.snapshots.get_mut(&learner).filter(|snapshot| snapshot.transfer == transfer)?;
-        match query {
-            Query::Entries(inodes) => snapshot.job = Job::entries(learner, &inodes),
-            Query::Next => {}
+        let bytes_max = match query {
+            Query::Entries { inodes, bytes_max } => {
+                snapshot.job = Job::entries(learner, &inodes);
+                bytes_max
+            }
+            Query::Next { bytes_max } => bytes_max,
             // Only the group's order gives these a meaning.
             Query::Open { .. } | Query::Close => return None,
-        }
-        let piece = snapshot.job.next_piece(&snapshot.tree, &snapshot.log);
+        };
+        let piece = snapshot.job.next_piece(&snapshot.tree, &snapshot.log, bytes_max);
         self.stats.transfer_bytes_sent += piece.bytes.len() as u64;
         Some(Chunk { header: None, last: piece.last, bytes: piece.bytes })
     }

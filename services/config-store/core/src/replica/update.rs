@@ -29,7 +29,7 @@ use crate::{
     fork,
     io::{Output, Reason},
     lineage::Lineage,
-    message::{MemberState, Message, RoundId, StreamKind},
+    message::{MemberState, Message, PIECE_MAX, RoundId, StreamKind},
     sync::{self, CatchUp},
     transfer::{History, Job, Received},
 };
@@ -194,7 +194,7 @@ impl Replica {
         let history = self.history();
         let Phase::Update(update) = &mut self.phase else { return };
         if update.winner == self.settings.node && !update.timer.has_restarted {
-            update.jobs.push_back(Job::index(from, sums, history, &self.tree, &self.log));
+            update.jobs.push_back(Job::index(from, 0, sums, history, &self.tree, &self.log));
         }
     }
 
@@ -215,7 +215,7 @@ impl Replica {
         while self.outbox.has_room() {
             let Phase::Update(update) = &mut self.phase else { return };
             let Some(job) = update.jobs.front_mut() else { return };
-            let piece = job.next_piece(&self.tree, &self.log);
+            let piece = job.next_piece(&self.tree, &self.log, PIECE_MAX);
             if piece.last {
                 update.jobs.pop_front();
             }

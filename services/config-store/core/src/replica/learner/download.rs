@@ -7,11 +7,10 @@ use std::{
 
 use quorate_types::NodeId;
 
-use super::backlog::Backlog;
+use super::{backlog::Backlog, pace::Pace};
 use crate::{
     batch::BatchBuilder,
     fetch::{Chunk, Header, Query},
-    message::WANT_MAX,
     replica::staging::Staging,
     transfer::Received,
     tree::Tree,
@@ -34,12 +33,11 @@ pub(super) struct Difference {
 pub(super) struct Download {
     pub(super) id: u64,
     pub(super) source: NodeId,
-    /// When the snapshot was requested.
+    /// When the last request was sent.
     pub(super) requested: Instant,
-    /// How long the ring took to deliver that request; zero until then.
+    /// How long the ring took to deliver the request for the snapshot; zero until then.
     pub(super) delivery: Duration,
-    /// How long its response took. Unlike the local delivery, that includes the link.
-    pub(super) opening: Option<Duration>,
+    pub(super) pace: Pace,
     /// When the outstanding request times out.
     pub(super) deadline: Option<Instant>,
     /// From the place in the order at which the snapshot is taken.
@@ -59,7 +57,7 @@ impl Download {
             source,
             requested,
             delivery: Duration::ZERO,
-            opening: None,
+            pace: Pace::default(),
             deadline: Some(deadline),
             backlog: None,
             header: None,
@@ -99,12 +97,15 @@ impl Download {
 
     /// The next request of a transfer that is not complete.
     pub(super) fn next_query(&mut self) -> Query {
+        let bytes_max = self.pace.piece_bytes();
         match &mut self.difference {
             Some(Difference { unrequested, .. }) if !self.is_in_stream => {
                 self.is_in_stream = true;
-                Query::Entries(unrequested.drain(..unrequested.len().min(WANT_MAX)).collect())
+                // The request crosses the same link, so it is no larger than a piece.
+                let count = unrequested.len().min(bytes_max / size_of::<u64>());
+                Query::Entries { inodes: unrequested.drain(..count).collect(), bytes_max }
             }
-            _ => Query::Next,
+            _ => Query::Next { bytes_max },
         }
     }
 }

@@ -5,6 +5,9 @@
 
 mod backlog;
 mod download;
+mod pace;
+mod route;
+mod sources;
 
 use std::{
     collections::BTreeMap,
@@ -17,6 +20,9 @@ use quorate_types::NodeId;
 use self::{
     backlog::{Backlog, Ordered},
     download::Download,
+    pace::Pace,
+    route::Route,
+    sources::Sources,
 };
 use super::{
     Replica,
@@ -25,26 +31,24 @@ use super::{
     reports::Mark,
 };
 use crate::{
-    fetch::{Query, Request, Response},
+    fetch::{LogEnd, Query, Request, Response},
     io::{Output, Progress},
     message::Message,
     transfer::bucket_sums,
-    tree::EMPTY_VERSION,
 };
 
-/// How long a source has to open a snapshot, from the delivery of the request, by the number of earlier timeouts. The first two are
-/// attributed to hung sources, and must leave the node its HA lease.
-const OPEN_TIMEOUTS_MS: &[u64] = &[1000, 1000, 2000, 4000, 8000, 16_000, 32_000, 64_000];
-/// The same for a piece. After two timeouts, the link is probably slow. The first exceeds the driver's timeout for connecting.
-const PIECE_TIMEOUTS_MS: &[u64] = &[2500, 2500, 20_000, 40_000, 80_000];
-/// A response through the ring gets at least this many times as long as the delivery of the request for the snapshot took.
+/// How long a source has to open a snapshot, from the delivery of the request.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a source has for a piece, in addition to the time of the fastest one.
+const PIECE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// This many timeouts are attributed to hung sources or gateways. After them all nodes seem to be slow, and each doubles both limits.
+const SHORT_TIMEOUTS: u32 = 4;
+/// The limits stop doubling at about a minute.
+const DOUBLINGS_MAX: u32 = 6;
+/// A response gets at least this many times as long as the delivery of the request for the snapshot took.
 const RING_DELIVERIES: u32 = 3;
-/// If that request, with its 8 KiB of sums, gets its response within this time, the ring carries a piece within the first timeout.
-const FAST_OPENING: Duration = Duration::from_millis(75);
 /// The longest wait for the ring.
 const RING_TIMEOUT_MAX: Duration = Duration::from_secs(80);
-/// After this many failed point-to-point calls in a row, the snapshot comes through the group.
-const DIRECT_FAILURES_MAX: u32 = 2;
 /// After this many failed transfers without a new entry, the learner requests a round.
 const FAILURES_MAX: u32 = 8;
 
@@ -62,12 +66,11 @@ pub(super) struct Learner {
     /// The last durability report of each member.
     reports: BTreeMap<NodeId, Mark>,
     download: Option<Download>,
-    /// Selects the source among the participants.
-    turn: usize,
+    sources: Sources,
     /// How many requests have timed out.
-    timeouts: usize,
+    timeouts: u32,
     failures: u32,
-    direct_failures: u32,
+    route: Route,
 }
 
 impl Learner {
@@ -75,22 +78,27 @@ impl Learner {
         self.download.as_ref()?.deadline
     }
 
-    fn timeout(&self, schedule_ms: &[u64]) -> Duration {
-        Duration::from_millis(schedule_ms[self.timeouts.min(schedule_ms.len() - 1)])
+    fn backed_off(&self, timeout: Duration) -> Duration {
+        timeout * (1 << self.timeouts.saturating_sub(SHORT_TIMEOUTS - 1).min(DOUBLINGS_MAX))
     }
 
-    /// Counts a timeout. A direct call that times out may be on a slow link, where pieces on the ring would delay all writes. So it
-    /// counts as failed only if the ring is fast, and the replica lacks only a part of the history.
-    fn timed_out(&mut self) {
+    /// Counts a timeout; that of a point-to-point call also as a failed call.
+    fn timed_out(&mut self, now: Instant) {
         self.timeouts = self.timeouts.saturating_add(1);
-        let opening = self.download.as_ref().and_then(|download| download.opening);
-        let is_fast = !self.compares_all && opening.is_some_and(|time| time <= FAST_OPENING);
-        let suits_ring = is_fast && self.common > EMPTY_VERSION;
-        self.direct_failures += u32::from(suits_ring && self.is_direct());
+        let is_open = self.download.as_ref().is_some_and(|download| download.header.is_some());
+        if is_open && self.route.is_direct() {
+            self.route.call_failed(now);
+        }
     }
 
-    fn is_direct(&self) -> bool {
-        self.direct_failures < DIRECT_FAILURES_MAX
+    /// A response after its timeout shows that its source was slow and not hung. Others may be as slow, so the short timeouts end.
+    fn responded_late(&mut self) {
+        if (1..SHORT_TIMEOUTS).contains(&self.timeouts) {
+            self.timeouts = SHORT_TIMEOUTS;
+            if let Some(deadline) = self.download.as_mut().and_then(|download| download.deadline.as_mut()) {
+                *deadline += OPEN_TIMEOUT;
+            }
+        }
     }
 
     fn backlog(&mut self) -> Option<&mut Backlog> {
@@ -100,6 +108,7 @@ impl Learner {
     /// A message of the running epoch.
     pub(super) fn record(&mut self, from: NodeId, message: Message) {
         let current = self.start.epoch;
+        self.sources.message_from(from);
         let (head, content) = match message {
             Message::Operation { epoch, head, content } if epoch == current => (head, Some(content)),
             Message::OperationOfParts { epoch, request, parts, head } if epoch == current => {
@@ -122,7 +131,7 @@ impl Learner {
     }
 }
 
-/// The shortest timeout of a response through the ring.
+/// The shortest timeout of a response. The ring's delivery time includes the latency of every link.
 fn ring_timeout(download: &Download) -> Duration {
     (download.delivery * RING_DELIVERIES).min(RING_TIMEOUT_MAX)
 }
@@ -137,7 +146,7 @@ impl Replica {
         let entries_total = download.difference.as_ref().map(|difference| difference.wanted.len());
         Some(Progress {
             source: download.source,
-            is_direct: learner.is_direct(),
+            is_direct: learner.route.is_direct(),
             entries,
             entries_total,
             bytes,
@@ -147,6 +156,7 @@ impl Replica {
     pub(super) fn start_learning(&mut self, start: EpochStart, common: u64, diverged: bool) {
         tracing::info!(node = %self.settings.node, epoch = %start.epoch, version = self.tree.version(), "catching up as a learner");
         self.phase = Phase::Learning(Box::new(Learner {
+            sources: Sources::new(&start.participants, self.settings.node),
             start,
             common,
             diverged,
@@ -154,10 +164,9 @@ impl Replica {
             parts: BTreeMap::new(),
             reports: BTreeMap::new(),
             download: None,
-            turn: self.settings.node.get() as usize,
             timeouts: 0,
             failures: 0,
-            direct_failures: 0,
+            route: Route::default(),
         }));
     }
 
@@ -166,20 +175,26 @@ impl Replica {
         if let Phase::Learning(learner) = &mut self.phase
             && learner.deadline().is_some_and(|deadline| deadline <= now)
         {
-            learner.timed_out();
+            learner.timed_out(now);
             self.download_failed(now, "the source did not respond");
         }
         let Phase::Learning(learner) = &mut self.phase else { return };
-        let (is_direct, timeout) = (learner.is_direct(), learner.timeout(PIECE_TIMEOUTS_MS));
+        let timeout = learner.backed_off(PIECE_TIMEOUT);
         let Some(download) = &mut learner.download else { return self.open_download(now) };
         if download.deadline.is_some() || !self.staging.has_room() {
             return;
         }
-        download.deadline = Some(now + if is_direct { timeout } else { timeout.max(ring_timeout(download)) });
+        // Not within the index, which a failed call would start over.
+        if download.difference.is_some() && learner.route.retry_direct(now) {
+            download.pace = Pace::default();
+        }
+        learner.sources.request_sent();
+        download.requested = now;
+        download.deadline = Some(now + ring_timeout(download).max(timeout + download.pace.latency()));
         let (peer, transfer) = (download.source, download.id);
         let request =
             Request { learner: self.settings.node, transfer, query: download.next_query() }.encode();
-        if is_direct {
+        if learner.route.is_direct() {
             let address = download.header.as_ref().map(|header| header.address.clone());
             let address = address.filter(|address| !address.is_empty());
             self.outputs.push_back(Output::Fetch { peer, address, transfer, request });
@@ -190,12 +205,13 @@ impl Replica {
 
     fn open_download(&mut self, now: Instant) {
         let Phase::Learning(learner) = &mut self.phase else { return };
-        let sources = &learner.start.participants;
-        let source = *sources.iter().nth(learner.turn % sources.len()).expect("a round has participants");
+        let source = learner.sources.current();
+        learner.sources.request_sent();
         self.transfers += 1;
         let transfer = self.settings.incarnation.wrapping_add(self.transfers);
         let sums = if learner.compares_all { Vec::new() } else { bucket_sums(&self.tree) };
-        let query = Query::Open { epoch: learner.start.epoch, sums };
+        let log_end = LogEnd { version: self.log.tip(), chain: *self.log.chain() };
+        let query = Query::Open { epoch: learner.start.epoch, log_end, sums };
         // Until the request is delivered, the source is not at fault, and another request would only wait behind this one.
         learner.download = Some(Download::new(transfer, source, now, now + RING_TIMEOUT_MAX));
         let request = Request { learner: self.settings.node, transfer, query }.encode();
@@ -205,7 +221,7 @@ impl Replica {
     /// The group has delivered this replica's request for a snapshot: operations from here on are not in it.
     pub(super) fn snapshot_taken(&mut self, now: Instant, transfer: u64) {
         let Phase::Learning(learner) = &mut self.phase else { return };
-        let timeout = learner.timeout(OPEN_TIMEOUTS_MS);
+        let timeout = learner.backed_off(OPEN_TIMEOUT);
         if let Some(download) = learner.download.as_mut().filter(|download| download.id == transfer) {
             download.backlog = Some(Backlog::default());
             download.delivery = now.saturating_duration_since(download.requested);
@@ -227,7 +243,10 @@ impl Replica {
             return;
         }
         if let Phase::Learning(learner) = &mut self.phase {
-            learner.direct_failures = if response.is_some() { 0 } else { learner.direct_failures + 1 };
+            match &response {
+                Some(response) => learner.route.call_returned(response.len()),
+                None => learner.route.call_failed(now),
+            }
         }
         match response {
             Some(response) => self.fetched(now, response),
@@ -242,13 +261,18 @@ impl Replica {
             return self.stats.messages_malformed += 1;
         };
         if !self.awaits(transfer) {
+            if let Phase::Learning(learner) = &mut self.phase {
+                learner.responded_late();
+            }
             return self.stats.messages_out_of_place += 1;
         }
         let Some(chunk) = chunk else { return self.download_failed(now, "the source has no snapshot") };
         let Phase::Learning(learner) = &mut self.phase else { return };
         let Some(download) = &mut learner.download else { return };
         self.stats.transfer_bytes_received += chunk.bytes.len() as u64;
-        download.opening.get_or_insert(now.saturating_duration_since(download.requested));
+        if download.header.is_some() {
+            download.pace.record(chunk.bytes.len(), now.saturating_duration_since(download.requested));
+        }
         let staged = self.staging.size();
         if let Err(error) = download.receive(chunk, &self.tree, &mut self.staging, &mut self.builder) {
             return self.download_failed(now, &error.to_string());
@@ -266,8 +290,8 @@ impl Replica {
         let Phase::Learning(learner) = &mut self.phase else { return };
         let Some(download) = learner.download.take() else { return };
         learner.failures += 1;
-        learner.turn += 1;
-        tracing::warn!(node = %self.settings.node, source = %download.source, cause, next_is_direct = learner.is_direct(), "a snapshot transfer failed");
+        learner.sources.failed();
+        tracing::warn!(node = %self.settings.node, source = %download.source, cause, next_is_direct = learner.route.is_direct(), "a snapshot transfer failed");
         if learner.failures >= FAILURES_MAX {
             self.cannot_catch_up(now, "no member serves a snapshot");
         }
@@ -289,6 +313,7 @@ impl Replica {
             chain: received.history.as_ref().map(|history| history.chain).unwrap_or_default(),
             common: learner.common,
             diverged: learner.diverged,
+            continues_log: header.continues_log,
         };
         let request = Request { learner: self.settings.node, transfer, query: Query::Close }.encode();
         self.send_control(Message::Fetch { to: source, request });

@@ -1,0 +1,49 @@
+//! Whether a learner fetches its pieces point to point or through the ring.
+
+use std::time::{Duration, Instant};
+
+use crate::message::PIECE_MAX;
+
+/// After this many failed point-to-point calls, the pieces come through the ring.
+const FAILURES_MAX: u32 = 2;
+/// The time on the ring before the first retry of such a call. It is that of an HA lease, which a hung retry must not use up.
+const RING_PERIOD: Duration = Duration::from_secs(10);
+
+/// The route of a learner's pieces in one epoch.
+#[derive(Debug, Default)]
+pub(super) struct Route {
+    failures: u32,
+    /// Since when the ring is in use.
+    ring_since: Option<Instant>,
+    retries: u32,
+}
+
+impl Route {
+    pub(super) fn is_direct(&self) -> bool {
+        self.ring_since.is_none()
+    }
+
+    /// A point-to-point call has failed or timed out.
+    pub(super) fn call_failed(&mut self, now: Instant) {
+        self.failures += 1;
+        if self.failures >= FAILURES_MAX {
+            self.ring_since = Some(now);
+        }
+    }
+
+    /// Only a piece of the full size clears the failures: a path with a wrong MTU carries small ones.
+    pub(super) fn call_returned(&mut self, bytes: usize) {
+        if bytes >= PIECE_MAX {
+            self.failures = 0;
+        }
+    }
+
+    /// Leaves the ring, where pieces delay other writes, if a retry is due; returns whether it was. The period doubles each time.
+    pub(super) fn retry_direct(&mut self, now: Instant) -> bool {
+        let period = RING_PERIOD.saturating_mul(2_u32.saturating_pow(self.retries));
+        let is_due =
+            self.ring_since.take_if(|since| now.saturating_duration_since(*since) >= period).is_some();
+        self.retries += u32::from(is_due);
+        is_due
+    }
+}
