@@ -37,13 +37,14 @@ impl ArchiveReason {
 /// Archives a store and returns its new path. Only the newest archives of each kind are kept.
 ///
 /// # Errors
-/// [`Error::Archive`].
+/// [`Error::StoreDirectory`].
 pub(crate) fn archive_store(store: &Path, why: ArchiveReason) -> Result<PathBuf, Error> {
     let name = format!("tree.{}.{}", why.name(), clock::now());
     let names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}.{number}")));
     let backup = names.map(|name| store.with_file_name(name)).find(|path| !path.exists());
     let backup = backup.expect("an endless list of names has one that is free");
-    std::fs::rename(store, &backup).map_err(|source| Error::Archive { path: backup.clone(), source })?;
+    std::fs::rename(store, &backup)
+        .map_err(|source| Error::StoreDirectory { path: backup.clone(), source })?;
     prune(&backup, why);
     Ok(backup)
 }
@@ -85,12 +86,12 @@ fn archived_at(path: &Path, why: ArchiveReason) -> Option<(u64, u64)> {
 /// Writes the lost-store marker and prunes the damaged archives. Must be called before the store is archived.
 ///
 /// # Errors
-/// [`Error::Archive`] if the marker cannot be written.
+/// [`Error::StoreDirectory`] if the marker cannot be written.
 pub(crate) fn mark_lost(store: &Path) -> Result<(), Error> {
     prune(store, ArchiveReason::Damaged);
     let path = marker_path(store);
     let written = std::fs::File::create(&path).and_then(|file| file.sync_all());
-    written.map_err(|source| Error::Archive { path, source })
+    written.map_err(|source| Error::StoreDirectory { path, source })
 }
 
 /// Whether the store was lost and the replica has not been in sync since. True if the marker cannot be examined.

@@ -33,9 +33,9 @@ pub enum Error {
         #[source]
         source: corosync_conf::ConfErrors,
     },
-    /// The old tree cannot be archived.
-    #[error("cannot archive the previous config store as {path}")]
-    Archive {
+    /// An operation on the directory of a store failed.
+    #[error("cannot create, archive or replace the config store at {path}")]
+    StoreDirectory {
         /// The archive's path.
         path: PathBuf,
         /// The I/O error.
@@ -177,7 +177,7 @@ impl Error {
             Self::Store(_) | Self::Thread(_) => Reason::StoreFailed,
             Self::ReadConf { .. } | Self::Conf { .. } => Reason::ConfigInvalid,
             Self::ConfRejected(_) | Self::ConfNotRunnable(_) => Reason::ConfigurationInvalid,
-            Self::Archive { .. } => Reason::TreeNotSetAside,
+            Self::StoreDirectory { .. } => Reason::TreeNotSetAside,
             Self::Stopped => Reason::Stopped,
             Self::Path { .. } | Self::Shadowed { .. } => Reason::PathInvalid,
             Self::Private { .. } => Reason::Private,
@@ -200,7 +200,7 @@ impl Error {
 
     fn code(&self) -> Code {
         match self {
-            Self::Store(_) | Self::Thread(_) | Self::Archive { .. } => Code::Internal,
+            Self::Store(_) | Self::Thread(_) | Self::StoreDirectory { .. } => Code::Internal,
             Self::ReadConf { .. } | Self::Conf { .. } | Self::ConfRejected(_) | Self::ConfNotRunnable(_) => {
                 Code::FailedPrecondition
             }

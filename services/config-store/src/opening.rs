@@ -60,7 +60,8 @@ pub(crate) fn open(location: StoreLocation<'_>, identity: &Identity) -> Result<O
 }
 
 fn open_without_repair(path: &Path, identity: &Identity) -> Result<Opened, Error> {
-    std::fs::create_dir_all(path).map_err(|source| Error::Archive { path: path.to_owned(), source })?;
+    std::fs::create_dir_all(path)
+        .map_err(|source| Error::StoreDirectory { path: path.to_owned(), source })?;
     let store = Store::open(path)?;
     let (replica, conflict_entries) = load(&store, path, identity)?;
     let (completions, written) = mpsc::unbounded_channel();

@@ -99,7 +99,7 @@ pub(crate) fn write_beside(old: &Store, whole: Batch, contents: Vec<Bytes>) -> R
     let path = old.path().with_file_name("tree.new");
     // Left over from a crash.
     if path.exists() {
-        fs::remove_dir_all(&path).map_err(archive_error(&path))?;
+        fs::remove_dir_all(&path).map_err(directory_error(&path))?;
     }
     let written = Store::open(&path).and_then(|new| {
         old.rewrite(&new, whole, contents)?;
@@ -119,9 +119,9 @@ pub(crate) fn exchange(old: &Path, new: &Path) -> Result<(), Error> {
     exchanged
         .map_err(io::Error::from)
         .and_then(|()| File::open(old.join(".."))?.sync_all())
-        .map_err(archive_error(new))
+        .map_err(directory_error(new))
 }
 
-fn archive_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
-    move |source| Error::Archive { path: path.to_owned(), source }
+fn directory_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
+    move |source| Error::StoreDirectory { path: path.to_owned(), source }
 }
