@@ -501,7 +501,7 @@ impl Driver {
                 self.accepted = true;
                 return self.reply(Ok(()));
             }
-            Output::ExpectedRefused(refusal) => return self.reply(Err(Error::Refused(refusal))),
+            Output::ExpectedRejected(rejection) => return self.reply(Err(Error::Rejected(rejection))),
             // The status is published after all outputs are executed.
             Output::Changed(_) => return,
         };

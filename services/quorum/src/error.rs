@@ -2,7 +2,7 @@
 
 use quorate_daemon::{status, telemetry::chain};
 use quorate_types::Reason;
-use quorum_core::ExpectedRefusal;
+use quorum_core::ExpectedRejection;
 use tonic::{Code, Status};
 
 use crate::config::ConfigError;
@@ -12,7 +12,7 @@ use crate::config::ConfigError;
 pub(crate) enum Error {
     /// The core rejects these expected votes.
     #[error("the expected votes were not changed")]
-    Refused(#[from] ExpectedRefusal),
+    Rejected(#[from] ExpectedRejection),
     /// There is no ring through which the other nodes could be notified.
     #[error("the expected votes cannot be changed now: {reason}")]
     NoRing {
@@ -39,7 +39,7 @@ pub(crate) enum Error {
 pub(crate) fn status(err: &Error) -> Status {
     let text = chain(err);
     match err {
-        Error::Refused(refusal) => rejection_status(*refusal, text),
+        Error::Rejected(rejection) => rejection_status(*rejection, text),
         Error::NoRing { reason } => {
             status::error(Code::FailedPrecondition, Reason::NoRing, text, [("why", reason)])
         }
@@ -63,22 +63,22 @@ pub(crate) fn status(err: &Error) -> Status {
     }
 }
 
-fn rejection_status(refusal: ExpectedRefusal, text: String) -> Status {
-    match refusal {
-        ExpectedRefusal::Zero => {
+fn rejection_status(rejection: ExpectedRejection, text: String) -> Status {
+    match rejection {
+        ExpectedRejection::Zero => {
             let numbers = [("expected_votes", 0)];
             status::error(Code::InvalidArgument, Reason::NoExpectedVotes, text, numbers)
         }
-        ExpectedRefusal::BelowPresent { expected, present } => {
+        ExpectedRejection::BelowPresent { expected, present } => {
             let numbers = [("expected_votes", expected), ("present_votes", present)];
             status::error(Code::InvalidArgument, Reason::TooFewExpectedVotes, text, numbers)
         }
-        ExpectedRefusal::QuorumWouldBeLost { expected, quorum, present } => {
+        ExpectedRejection::QuorumWouldBeLost { expected, quorum, present } => {
             let numbers = [("expected_votes", expected), ("quorum", quorum), ("present_votes", present)];
             status::error(Code::InvalidArgument, Reason::TooManyExpectedVotes, text, numbers)
         }
-        ExpectedRefusal::NotSynchronised => {
-            status::error(Code::FailedPrecondition, Reason::NoRing, text, [("why", refusal)])
+        ExpectedRejection::NotSynchronised => {
+            status::error(Code::FailedPrecondition, Reason::NoRing, text, [("why", rejection)])
         }
     }
 }
@@ -95,18 +95,18 @@ mod tests {
         let errors = ClusterConf::parse("totem {\n").unwrap_err();
         let name = "hp1".parse().unwrap();
         let cases = [
-            (ExpectedRefusal::Zero.into(), Code::InvalidArgument, "NO_EXPECTED_VOTES"),
+            (ExpectedRejection::Zero.into(), Code::InvalidArgument, "NO_EXPECTED_VOTES"),
             (
-                ExpectedRefusal::BelowPresent { expected: 1, present: 2 }.into(),
+                ExpectedRejection::BelowPresent { expected: 1, present: 2 }.into(),
                 Code::InvalidArgument,
                 "TOO_FEW_EXPECTED_VOTES",
             ),
             (
-                ExpectedRefusal::QuorumWouldBeLost { expected: 9, quorum: 5, present: 2 }.into(),
+                ExpectedRejection::QuorumWouldBeLost { expected: 9, quorum: 5, present: 2 }.into(),
                 Code::InvalidArgument,
                 "TOO_MANY_EXPECTED_VOTES",
             ),
-            (ExpectedRefusal::NotSynchronised.into(), Code::FailedPrecondition, "NO_RING"),
+            (ExpectedRejection::NotSynchronised.into(), Code::FailedPrecondition, "NO_RING"),
             (Error::NoRing { reason: "x".to_owned() }, Code::FailedPrecondition, "NO_RING"),
             (Error::OutcomeUnknown { given: 2 }, Code::Unknown, "OUTCOME_UNKNOWN"),
             (
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn the_numbers_are_in_the_details() {
-        let status = status(&ExpectedRefusal::BelowPresent { expected: 1, present: 3 }.into());
+        let status = status(&ExpectedRejection::BelowPresent { expected: 1, present: 3 }.into());
 
         let reason = status::reason(&status).unwrap();
         assert_eq!((&*reason.metadata["expected_votes"], &*reason.metadata["present_votes"]), ("1", "3"));

@@ -4,7 +4,7 @@ use crate::{nodes::Tally, recalculate::quorum};
 
 /// Why an override was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ExpectedRefusal {
+pub enum ExpectedRejection {
     /// The number is 0.
     #[error("expected votes must be at least 1")]
     Zero,
@@ -39,16 +39,16 @@ pub(crate) fn check(
     present: &Tally,
     is_quorate: bool,
     two_node: bool,
-) -> Result<(), ExpectedRefusal> {
+) -> Result<(), ExpectedRejection> {
     if expected == 0 {
-        return Err(ExpectedRefusal::Zero);
+        return Err(ExpectedRejection::Zero);
     }
     if expected < present.votes {
-        return Err(ExpectedRefusal::BelowPresent { expected, present: present.votes });
+        return Err(ExpectedRejection::BelowPresent { expected, present: present.votes });
     }
     let quorum = quorum(present, Some(expected), 0, two_node);
     if is_quorate && quorum > present.votes {
-        return Err(ExpectedRefusal::QuorumWouldBeLost { expected, quorum, present: present.votes });
+        return Err(ExpectedRejection::QuorumWouldBeLost { expected, quorum, present: present.votes });
     }
     Ok(())
 }
@@ -61,15 +61,15 @@ mod tests {
 
     #[test]
     fn less_than_the_votes_present_is_rejected() {
-        let refusal = ExpectedRefusal::BelowPresent { expected: 1, present: 2 };
-        assert_eq!(check(1, &TWO_OF_THREE, true, false), Err(refusal));
-        assert_eq!(check(0, &TWO_OF_THREE, true, false), Err(ExpectedRefusal::Zero));
+        let rejection = ExpectedRejection::BelowPresent { expected: 1, present: 2 };
+        assert_eq!(check(1, &TWO_OF_THREE, true, false), Err(rejection));
+        assert_eq!(check(0, &TWO_OF_THREE, true, false), Err(ExpectedRejection::Zero));
     }
 
     #[test]
     fn a_quorate_ring_is_not_stopped() {
-        let refusal = ExpectedRefusal::QuorumWouldBeLost { expected: 4, quorum: 3, present: 2 };
-        assert_eq!(check(4, &TWO_OF_THREE, true, false), Err(refusal));
+        let rejection = ExpectedRejection::QuorumWouldBeLost { expected: 4, quorum: 3, present: 2 };
+        assert_eq!(check(4, &TWO_OF_THREE, true, false), Err(rejection));
         assert_eq!(check(4, &TWO_OF_THREE, false, false), Ok(()));
         assert_eq!(check(2, &TWO_OF_THREE, true, false), Ok(()));
     }

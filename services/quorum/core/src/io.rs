@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 
-use crate::{DeviceVote, ExpectedRefusal, QuorumConfig, Status};
+use crate::{DeviceVote, ExpectedRejection, QuorumConfig, Status};
 
 /// An event for the engine to handle.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub enum Input {
     /// There is no ring: the membership daemon is gone. Quorum ends at once.
     RingLost,
     /// The operator overrides the expected votes. The response is [`Output::ExpectedAccepted`] or
-    /// [`Output::ExpectedRefused`].
+    /// [`Output::ExpectedRejected`].
     SetExpected {
         /// Votes to expect, in the whole ring, until the next change of configuration.
         expected: u32,
@@ -83,7 +83,7 @@ pub enum Output {
         expected: u32,
     },
     /// The new expected votes were rejected; nothing changed.
-    ExpectedRefused(ExpectedRefusal),
+    ExpectedRejected(ExpectedRejection),
 }
 
 /// Messages that were dropped, by reason.

@@ -52,7 +52,7 @@ mod votequorum;
 
 pub use config::{DeviceConfig, QuorumConfig, TieBreaker};
 pub use device::{DEVICE_VOTE_WAIT, DeviceVote};
-pub use expected::ExpectedRefusal;
+pub use expected::ExpectedRejection;
 pub use io::{Input, Output, Stats};
 pub use nodes::NodeState;
 pub use status::{ChangingRule, DeviceStatus, Flags, NodeVotes, Status};

@@ -11,7 +11,7 @@ use tracing::info;
 use crate::{
     Input, NodeState, Output, QuorumConfig, Stats, Status,
     device::Device,
-    expected::{self, ExpectedRefusal},
+    expected::{self, ExpectedRejection},
     last_man_standing::{self, LastManStanding, NewRing},
     message::{NodeFlags, Parameter},
     nodes::{Nodes, Record, Tally},
@@ -237,10 +237,10 @@ impl Votequorum {
             Phase::Active(_) => {
                 expected::check(expected, &self.tally(), self.quorate, self.config.is_two_node())
             }
-            _ => Err(ExpectedRefusal::NotSynchronised),
+            _ => Err(ExpectedRejection::NotSynchronised),
         };
         match checked {
-            Err(refusal) => self.emit(Output::ExpectedRefused(refusal)),
+            Err(rejection) => self.emit(Output::ExpectedRejected(rejection)),
             Ok(()) => {
                 self.emit(Output::ExpectedAccepted { expected });
                 self.multicast_change_for(Parameter::ExpectedVotes, expected, lifetime);

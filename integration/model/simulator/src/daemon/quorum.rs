@@ -242,8 +242,8 @@ impl QuorumDaemon {
                 Output::ExpectedAccepted { expected } => {
                     self.effects.push_back(Effect::Note(format!("expected votes {expected} accepted")));
                 }
-                Output::ExpectedRefused(refusal) => {
-                    self.effects.push_back(Effect::Note(format!("expected votes refused: {refusal}")));
+                Output::ExpectedRejected(rejection) => {
+                    self.effects.push_back(Effect::Note(format!("expected votes refused: {rejection}")));
                 }
             }
         }

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 use quorum_core::{
-    DEVICE_VOTE_WAIT, DeviceVote, ExpectedRefusal, Input, Output, QuorumConfig, Status, Votequorum,
+    DEVICE_VOTE_WAIT, DeviceVote, ExpectedRejection, Input, Output, QuorumConfig, Status, Votequorum,
 };
 
 pub(crate) fn id(node: u32) -> NodeId {
@@ -21,7 +21,7 @@ pub(crate) struct Node {
     pub(crate) engine: Option<Votequorum>,
     tracking: Option<u32>,
     /// Result of the last `SetExpected`.
-    result: Option<Result<u32, ExpectedRefusal>>,
+    result: Option<Result<u32, ExpectedRejection>>,
     /// Last published state.
     pub(crate) status: Option<Status>,
     sync_messages: Vec<Bytes>,
@@ -175,7 +175,7 @@ impl Cluster {
         self.input(node, Input::RingLost);
     }
 
-    pub(crate) fn set_expected(&mut self, node: u32, expected: u32) -> Result<u32, ExpectedRefusal> {
+    pub(crate) fn set_expected(&mut self, node: u32, expected: u32) -> Result<u32, ExpectedRejection> {
         self.input(node, Input::SetExpected { expected, lifetime: 0 });
         let result = self.node(node).result.take().expect("SetExpected always has a result");
         self.overridden |= result.is_ok();
@@ -330,7 +330,7 @@ impl Cluster {
                 }
                 Output::StoreExpectedTracking(expected) => state.tracking = Some(expected),
                 Output::ExpectedAccepted { expected } => state.result = Some(Ok(expected)),
-                Output::ExpectedRefused(refusal) => state.result = Some(Err(refusal)),
+                Output::ExpectedRejected(rejection) => state.result = Some(Err(rejection)),
             }
         }
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use quorate_types::RingId;
 use quorum_core::{
-    DeviceConfig, DeviceVote, ExpectedRefusal, Input, NodeState, QuorumConfig, Status, TieBreaker,
+    DeviceConfig, DeviceVote, ExpectedRejection, Input, NodeState, QuorumConfig, Status, TieBreaker,
     message::{NodeFlags, NodeInfo, Parameter, Reconfigure},
 };
 
@@ -140,13 +140,13 @@ impl Case {
         let mut words = rest.split_whitespace();
         let node = words.next().map_or(0, number);
         let expected = words.next().map_or(0, number);
-        let refusal = self.cluster.set_expected(node, expected).err().map(|refusal| match refusal {
-            ExpectedRefusal::Zero => "refused=zero",
-            ExpectedRefusal::BelowPresent { .. } => "refused=below-present",
-            ExpectedRefusal::QuorumWouldBeLost { .. } => "refused=quorum-lost",
-            ExpectedRefusal::NotSynchronised => "refused=not-synchronised",
+        let rejection = self.cluster.set_expected(node, expected).err().map(|rejection| match rejection {
+            ExpectedRejection::Zero => "refused=zero",
+            ExpectedRejection::BelowPresent { .. } => "refused=below-present",
+            ExpectedRejection::QuorumWouldBeLost { .. } => "refused=quorum-lost",
+            ExpectedRejection::NotSynchronised => "refused=not-synchronised",
         });
-        if refusal == words.next() { Ok(()) } else { Err(format!("the result was {refusal:?}")) }
+        if rejection == words.next() { Ok(()) } else { Err(format!("the result was {rejection:?}")) }
     }
 
     /// `device 1,2 granted`, for the ring that each node is in.
