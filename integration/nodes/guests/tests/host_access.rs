@@ -102,6 +102,8 @@ async fn a_mounted_container_has_no_other_writer(node: &Node) {
         "pct unlock 101",
         "pct fsck 101",
         "pct migrate 101 hp2",
+        // The first attempt has left no record behind.
+        "pct migrate 101 hp2 --restart",
         "vzdump 101",
     ] {
         reports(node, line, false, "mounted").await;

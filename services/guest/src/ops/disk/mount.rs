@@ -15,6 +15,7 @@ use super::{check_not_template, file_systems::load_idle};
 use crate::{
     error::Error,
     ha,
+    ops::migrate::container::RESTART,
     registry::{Guests, LoadedConfig},
 };
 
@@ -86,6 +87,8 @@ pub(super) async fn lock(guests: &Guests, vmid: Vmid, mut loaded: LoadedConfig) 
         .into());
     }
     loaded.config.set("lock", LOCK);
+    // Left by a migration that was unlocked by hand. It would start the container later.
+    loaded.config.remove(RESTART);
     let mut transaction = Transaction::default();
     transaction.put(guests.config_path(loaded.kind, vmid), loaded.config.to_string(), Some(loaded.version));
     transaction.check(paths::HA_RESOURCES, ha.version);

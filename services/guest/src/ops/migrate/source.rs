@@ -3,6 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use engine_core::Phase;
+use guestd_container::host_mount;
 use guestd_qemu::{vm::Vm, write_back};
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::clock::now;
@@ -97,6 +98,10 @@ pub(crate) async fn check_not_importing(guests: &Guests, vmid: Vmid) -> Result<(
 /// Removes the migration lock. Does nothing if the guest has none.
 pub(crate) async fn end_migration(guests: &Arc<Guests>, vmid: Vmid, id: &str) -> Result<(), Error> {
     let _guest_lock = guests.lock_guest(vmid).await;
+    // A mount and a migration exclude each other, and the configuration of a mounted container cannot be loaded for a change.
+    if host_mount::is_mounted(&guests.storages.node, vmid) {
+        return Ok(());
+    }
     let mut loaded = guests.load_latest_config(vmid).await?;
     if loaded.kind == GuestKind::Container {
         return finish_container_migration(guests, vmid, id, loaded).await;
