@@ -86,7 +86,7 @@ long-model-dir: $(DIRECTORY_MODELS) ## 5,000 random guest operations on director
 $(DIRECTORY_MODELS): long-model-dir-%: deps-system build
 	for seed in $* $$(($* + 5)); do \
 	    QUORATE_MODEL="--seed $$seed --steps 500" $(PART)-$$seed $(CARGO) test --locked --tests -p guest-tests \
-	        $(IGNORED) model::long_random || exit; \
+	        $(IGNORED) data_safety::model::long_random || exit; \
 	done
 
 long-model-librbd: deps-system build ## 300 with VMs on RBD
