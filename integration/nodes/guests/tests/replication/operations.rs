@@ -37,6 +37,8 @@ async fn operations_keep_the_replica_true_or_are_rejected() {
             [
                 disks_change_only_while_the_vm_is_stopped,
                 a_disk_grows_on_both_nodes,
+                a_disk_does_not_inherit_the_replica_of_a_larger_one,
+                migrations_in_quick_succession_leave_no_volume_behind,
                 a_backup_survives_the_replica_and_is_restored_over_the_vm,
                 verify_finds_a_damaged_replica_and_no_other_difference,
                 the_replica_gets_changed_uefi_variables_at_once,
@@ -136,6 +138,37 @@ async fn a_disk_grows_on_both_nodes(lab: &Lab) {
     assert_protected(first, second, "101").await;
     assert_block(second, &boot, (20 << 20) / BLOCK - 1, 6);
     destroy(first, "101").await;
+}
+
+async fn a_disk_does_not_inherit_the_replica_of_a_larger_one(lab: &Lab) {
+    let (first, second) = (lab.node(1), lab.node(2));
+    create(first, "120", second).await;
+    qm_line(first, "set 120 --virtio1 local:0.004").await;
+    start(first, "120").await;
+    write(first, "120", "virtio1", (4 << 20) / BLOCK - 1, 7).await;
+    let name = volume(first, "120", "virtio1").await;
+
+    for line in ["stop 120", "disk unlink 120 --idlist virtio1 --force", "set 120 --virtio1 local:0.001"] {
+        qm_line(first, line).await;
+    }
+    assert_eq!(volume(first, "120", "virtio1").await, name);
+    start(first, "120").await;
+    assert_protected(first, second, "120").await;
+    destroy(first, "120").await;
+}
+
+async fn migrations_in_quick_succession_leave_no_volume_behind(lab: &Lab) {
+    let (first, second) = (lab.node(1), lab.node(2));
+    create(first, "121", second).await;
+    // The replica stays stale, so each migration copies the disk, and its source keeps the volume as the replica.
+    for (from, to) in [(first, second), (second, first), (first, second), (second, first)] {
+        qm_line(from, &format!("migrate 121 {} --with-local-disks", to.name())).await;
+    }
+    start(first, "121").await;
+    assert_protected(first, second, "121").await;
+    wait_for_files(first, "121", 1).await;
+    wait_for_files(second, "121", 1).await;
+    destroy(first, "121").await;
 }
 
 async fn a_backup_survives_the_replica_and_is_restored_over_the_vm(lab: &Lab) {

@@ -294,7 +294,8 @@ pub(crate) async fn migration_ended(guests: &Guests, vmid: Vmid) {
         if upkeep::migration_source(guests, vmid).await?.as_ref() == Some(&guests.node) {
             local::clear_alone(guests, vmid).await?;
         }
-        Ok::<_, Error>(())
+        // At once, or an immediate migration back would leave the volumes that this node keeps as a replica behind.
+        volumes::inherit(guests, &driver, &record).await
     };
     if let Err(error) = clean_up.await {
         tracing::warn!(

@@ -30,6 +30,14 @@ async fn size(guests: &Guests, volume: &VolumeId) -> Result<Option<u64>, Error> 
     }
 }
 
+/// The snapshots that the storage has of a volume.
+async fn snapshots(guests: &Guests, volume: &VolumeId) -> Result<Vec<String>, Error> {
+    if !guestd_volumes::has_native_snapshots(&guests.storages.storage_config().await?, volume) {
+        return Ok(Vec::new());
+    }
+    Ok(guests.storages.with_plugin(volume, |plugin, volume| plugin.snapshots(volume)).await?)
+}
+
 /// Deletes a volume, although the guest's config has its ID: that means the primary's.
 pub(super) async fn free(guests: &Guests, id: &str) -> Result<(), Error> {
     let volume = local::parse(id)?;
@@ -47,7 +55,7 @@ pub(super) async fn reusable(
     Ok(if has_run_here { BTreeSet::new() } else { record.reusable.clone() })
 }
 
-/// Allocates and grows the volumes, and deletes those that the guest no longer has.
+/// Allocates, grows and replaces the volumes, and deletes those that the guest no longer has.
 pub(super) async fn prepare(
     guests: &Guests,
     caller: &str,
@@ -90,7 +98,23 @@ pub(super) async fn prepare(
         local::write_owned(guests, vmid, &owned).await?;
     }
     let mut response = api::PrepareReplicaResponse::default();
-    for (wanted, found) in request.volumes.into_iter().zip(sizes) {
+    let is_stamped =
+        local::stamp(guests, vmid).await?.is_some_and(|stamp| stamp.generation == record.generation);
+    for (wanted, mut found) in request.volumes.into_iter().zip(sizes) {
+        // It may be the replica of an earlier disk of that name. After a failover, the VM would see the rest of that disk.
+        let is_larger = found.is_some_and(|bytes| bytes > wanted.bytes) && !wanted.key.is_empty();
+        let volume = local::parse(&wanted.volume_id)?;
+        // One with snapshots is the same disk before a rollback, and a new volume would lack them.
+        if is_larger
+            && !is_stamped
+            && record.state != State::Current
+            && snapshots(guests, &volume).await?.is_empty()
+        {
+            replica::end(vmid, &mut export).await?;
+            local::remove_stamp(guests, vmid).await?;
+            free(guests, &wanted.volume_id).await?;
+            found = None;
+        }
         // A state disk has no key, and any length.
         if found.is_some_and(|bytes| bytes >= wanted.bytes || wanted.key.is_empty()) {
             continue;
@@ -98,7 +122,6 @@ pub(super) async fn prepare(
         // No bitmap lists the new blocks, whose content may differ from the primary's.
         replica::end(vmid, &mut export).await?;
         local::remove_stamp(guests, vmid).await?;
-        let volume = local::parse(&wanted.volume_id)?;
         if found.is_some() {
             guests.volumes.grow_volume(&volume, wanted.bytes).await?;
             continue;
@@ -219,11 +242,7 @@ pub(super) async fn inspect(
         for id in found.into_keys() {
             let volume = local::parse(&id)?;
             let bytes = guests.volumes.volume(&volume).await?.virtual_bytes;
-            let mut snapshots = Vec::new();
-            if guestd_volumes::has_native_snapshots(&guests.storages.storage_config().await?, &volume) {
-                snapshots =
-                    guests.storages.with_plugin(&volume, |plugin, volume| plugin.snapshots(volume)).await?;
-            }
+            let snapshots = snapshots(guests, &volume).await?;
             response.volumes.push(api::ReplicaVolume { key: String::new(), volume_id: id, bytes, snapshots });
         }
         Ok::<_, Error>(())
