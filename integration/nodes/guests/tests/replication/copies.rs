@@ -2,6 +2,7 @@
 
 use std::{fs, path::PathBuf};
 
+use cluster_tests::wait;
 use guest_tests::{done, qm_line, setting, status};
 use playground::Node;
 use quorate_formats::replication::sync::State;
@@ -75,4 +76,13 @@ pub(super) async fn destroy(node: &Node, vmid: &str) {
     for verb in ["stop", "destroy"] {
         done(node, &[verb, vmid]).await;
     }
+}
+
+/// Waits until a node has this many of a guest's volumes.
+pub(super) async fn wait_for_files(node: &Node, vmid: &str, count: usize) {
+    wait::until(&format!("{} has {count} volumes", node.name()), async || {
+        let found = files(node, vmid);
+        if found.len() == count { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
 }

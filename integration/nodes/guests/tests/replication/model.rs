@@ -1,5 +1,5 @@
 //! Seeded random sequences of operations on a replicated VM. After each step, its disks must hold what the model says, and so
-//! must the replica whenever the record calls it current.
+//! must the replica whenever the record calls it current. No other volume may remain.
 
 use std::{collections::BTreeMap, fs};
 
@@ -10,7 +10,7 @@ use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    copies::{BLOCK, path, volume, write},
+    copies::{BLOCK, path, volume, wait_for_files, write},
     fixture::{create, record, wait_for},
 };
 
@@ -104,6 +104,17 @@ async fn run_model(seed: u64, steps: usize) {
                     "{key} on {}",
                     copy.name()
                 );
+            }
+        }
+        if runs {
+            // A restore leaves the disks that its backup lacks as unused ones, which are not replicated.
+            let unused =
+                qm_line(node, "config 100").await.lines().filter(|line| line.starts_with("unused")).count();
+            let counts = [(&*record.primary, 1 + disks.len() + unused), (&*record.replica, 1 + disks.len())];
+            for one in lab.all() {
+                let count =
+                    counts.iter().find(|(name, _)| *name == one.name()).map_or(0, |(_, count)| *count);
+                wait_for_files(one, "100", count).await;
             }
         }
     }

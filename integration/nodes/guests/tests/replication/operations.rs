@@ -8,22 +8,15 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use playground::Node;
 use quorate_formats::replication::sync::State;
 use serde_json::json;
 
 use super::{
-    copies::{BLOCK, assert_block, assert_protected, destroy, files, path, start, volume, write},
+    copies::{
+        BLOCK, assert_block, assert_protected, destroy, files, path, start, volume, wait_for_files, write,
+    },
     fixture::{create, disk, export_pid, record, wait_for, writes},
 };
-
-async fn wait_for_files(node: &Node, vmid: &str, count: usize) {
-    wait::until(&format!("{} has {count} volumes", node.name()), async || {
-        let found = files(node, vmid);
-        if found.len() == count { Ok(()) } else { Err(format!("{found:?}")) }
-    })
-    .await;
-}
 
 fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
@@ -124,7 +117,11 @@ async fn a_disk_grows_on_both_nodes(lab: &Lab) {
     start(first, "101").await;
     let (generation, boot) = (record(first, "101").await.generation, volume(first, "101", "virtio0").await);
 
-    qm_line(first, "disk resize 101 virtio0 16M").await;
+    // If each of them doubled the delay of the resync, the last would take over a minute.
+    for kib in (0..6).rev().map(|step| (16 << 10) - step * 512) {
+        wait_for(first, "101", State::Current).await;
+        qm_line(first, &format!("disk resize 101 virtio0 {kib}K")).await;
+    }
     write(first, "101", "virtio0", (16 << 20) / BLOCK - 1, 5).await;
     assert_protected(first, second, "101").await;
     assert_block(second, &boot, (16 << 20) / BLOCK - 1, 5);
@@ -160,14 +157,18 @@ async fn a_disk_does_not_inherit_the_replica_of_a_larger_one(lab: &Lab) {
 async fn migrations_in_quick_succession_leave_no_volume_behind(lab: &Lab) {
     let (first, second) = (lab.node(1), lab.node(2));
     create(first, "121", second).await;
-    // The replica stays stale, so each migration copies the disk, and its source keeps the volume as the replica.
-    for (from, to) in [(first, second), (second, first), (first, second), (second, first)] {
+    start(first, "121").await;
+    qm_line(first, "stop 121").await;
+    // The first migration swaps the roles. A new disk then makes the others copy, and their sources keep some of the volumes.
+    qm_line(first, "migrate 121 hp2").await;
+    qm_line(second, "set 121 --virtio1 local:0.001").await;
+    for (from, to) in [(second, first), (first, second)].into_iter().cycle().take(5) {
         qm_line(from, &format!("migrate 121 {} --with-local-disks", to.name())).await;
     }
     start(first, "121").await;
     assert_protected(first, second, "121").await;
-    wait_for_files(first, "121", 1).await;
-    wait_for_files(second, "121", 1).await;
+    wait_for_files(first, "121", 2).await;
+    wait_for_files(second, "121", 2).await;
     destroy(first, "121").await;
 }
 

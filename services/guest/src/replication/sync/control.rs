@@ -236,7 +236,9 @@ pub(crate) async fn suspend(guests: &Guests, vmid: Vmid) -> Result<Suspension, E
     let driver = Driver::of(guests, vmid);
     driver.settings.lock().suspensions += 1;
     let suspension = Suspension(Some(driver.clone()));
-    let _machine = detach(guests, &driver).await?;
+    let mut machine = detach(guests, &driver).await?;
+    // This detach is no failure, so the resync need not back off.
+    machine.primary.retry_now();
     if let Some(Stored { value, version }) = store::sync_record(guests, vmid, Read::Latest).await?
         && value.primary == guests.node
         && value.state != State::Stale

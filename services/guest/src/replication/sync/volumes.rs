@@ -136,16 +136,19 @@ pub(super) async fn prepare(
     Ok(response)
 }
 
-/// Makes the volumes that the record gives to this replica a part of the job. The record forgets one that the guest loses before
-/// the first resync, which must still delete it.
+/// Notes that this node's part of the job is a replica, and adds the volumes that the record gives to it. The guest may lose one
+/// or return under other volume IDs before the first resync, and the old volumes must then still be deleted.
 pub(super) async fn inherit(guests: &Guests, driver: &Driver, record: &Record) -> Result<(), Error> {
-    if record.replica != guests.node || record.reusable.is_empty() || record.is_diverged {
+    if record.replica != guests.node || record.is_diverged {
         return Ok(());
     }
     let _export = driver.export(guests).await;
     let before = local::owned(guests, driver.vmid, record).await?;
     let reusable = reusable(guests, driver.vmid, record).await?;
-    if reusable.is_subset(&before.volumes) {
+    let was_primary = !before.is_replica
+        && !before.volumes.is_empty()
+        && !local::is_alone(guests, driver.vmid, record).await?;
+    if !was_primary && reusable.is_subset(&before.volumes) {
         return Ok(());
     }
     let owned = Owned { volumes: &before.volumes | &reusable, is_replica: true, ..before };
