@@ -2,7 +2,7 @@
 //!
 //! They travel point to point, or inside `Fetch` and `Fetched` messages of the group. A learner has one request outstanding.
 //! Every request starts with the learner's node id (4 bytes), the transfer id (8) and a kind (1); every response with the
-//! transfer id and a kind.
+//! transfer id and a kind. Requests of kinds 5 to 7 and responses of kind 3 need [`Feature::PacedTransfers`](crate::Feature).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_types::NodeId;
@@ -28,7 +28,7 @@ pub(crate) struct Request {
 pub(crate) enum Query {
     /// Take a snapshot at this place in the group's order. Its first stream has the log, and an index of the
     /// buckets that differ from these sums.
-    Open { epoch: Epoch, log_end: LogEnd, sums: Vec<u64> },
+    Open { epoch: Epoch, log_end: Option<LogEnd>, sums: Vec<u64> },
     /// Start a stream of these entries, and return its first piece.
     Entries { inodes: Vec<u64>, bytes_max: usize },
     /// The next piece of the stream.
@@ -80,19 +80,26 @@ impl Request {
         out.put_u64_le(self.transfer);
         match &self.query {
             Query::Open { epoch, log_end, sums } => {
-                out.put_u8(1);
+                out.put_u8(if log_end.is_some() { 5 } else { 1 });
                 out.put_epoch(*epoch);
-                out.put_u64_le(log_end.version);
-                out.put_slice(&log_end.chain);
                 put_numbers(&mut out, sums);
+                if let Some(LogEnd { version, chain }) = log_end {
+                    out.put_u64_le(*version);
+                    out.put_slice(chain);
+                }
+            }
+            Query::Entries { inodes, bytes_max: PIECE_MAX } => {
+                out.put_u8(2);
+                put_numbers(&mut out, inodes);
             }
             Query::Entries { inodes, bytes_max } => {
-                out.put_u8(2);
+                out.put_u8(6);
                 put_numbers(&mut out, inodes);
                 out.put_count(*bytes_max);
             }
+            Query::Next { bytes_max: PIECE_MAX } => out.put_u8(3),
             Query::Next { bytes_max } => {
-                out.put_u8(3);
+                out.put_u8(7);
                 out.put_count(*bytes_max);
             }
             Query::Close => out.put_u8(4),
@@ -104,17 +111,20 @@ impl Request {
         let mut reader = Reader::new(bytes);
         let (learner, transfer) = (reader.node()?, reader.u64()?);
         let query = match reader.u8()? {
-            1 => Query::Open {
+            1 => Query::Open { epoch: reader.epoch()?, sums: numbers(&mut reader, BUCKETS)?, log_end: None },
+            2 => Query::Entries { inodes: numbers(&mut reader, WANT_MAX)?, bytes_max: PIECE_MAX },
+            3 => Query::Next { bytes_max: PIECE_MAX },
+            4 => Query::Close,
+            5 => Query::Open {
                 epoch: reader.epoch()?,
-                log_end: LogEnd { version: reader.u64()?, chain: reader.array()? },
                 sums: numbers(&mut reader, BUCKETS)?,
+                log_end: Some(LogEnd { version: reader.u64()?, chain: reader.array()? }),
             },
-            2 => Query::Entries {
+            6 => Query::Entries {
                 inodes: numbers(&mut reader, WANT_MAX)?,
                 bytes_max: piece_size(&mut reader)?,
             },
-            3 => Query::Next { bytes_max: piece_size(&mut reader)? },
-            4 => Query::Close,
+            7 => Query::Next { bytes_max: piece_size(&mut reader)? },
             value => return Err(WireError::Unknown { what: "snapshot request", value: value.into() }),
         };
         reader.finish()?;
@@ -135,11 +145,10 @@ impl Response {
             out.put_u8(0);
             return out.freeze();
         };
-        out.put_u8(if header.is_some() { 1 } else { 2 });
+        out.put_u8(header.as_ref().map_or(2, |header| if header.continues_log { 3 } else { 1 }));
         if let Some(header) = header {
             out.put_u64_le(header.position);
             out.put_slice(&header.checksum.to_bytes());
-            out.put_u8(header.continues_log.into());
             out.put_short(header.address.as_bytes());
         }
         out.put_u8((*last).into());
@@ -152,10 +161,10 @@ impl Response {
         let transfer = reader.u64()?;
         let header = match reader.u8()? {
             0 => return reader.finish().map(|()| Self { transfer, chunk: None }),
-            1 => Some(Header {
+            kind @ (1 | 3) => Some(Header {
                 position: reader.u64()?,
                 checksum: Checksum::from_bytes(reader.array()?),
-                continues_log: reader.flag("continues_log")?,
+                continues_log: kind == 3,
                 address: reader.text("address")?,
             }),
             2 => None,
@@ -177,11 +186,8 @@ mod tests {
         let epoch = any::<(u64, u32, u32)>().prop_map(|(seq, rep, round)| Epoch { seq, rep, round });
         let log_end = any::<(u64, ChainHash)>().prop_map(|(version, chain)| LogEnd { version, chain });
         prop_oneof![
-            (epoch, log_end, vec(any::<u64>(), 0..9)).prop_map(|(epoch, log_end, sums)| Query::Open {
-                epoch,
-                log_end,
-                sums
-            }),
+            (epoch, option::of(log_end), vec(any::<u64>(), 0..9))
+                .prop_map(|(epoch, log_end, sums)| Query::Open { epoch, log_end, sums }),
             (vec(any::<u64>(), 0..9), 1..=PIECE_MAX)
                 .prop_map(|(inodes, bytes_max)| Query::Entries { inodes, bytes_max }),
             (1..=PIECE_MAX).prop_map(|bytes_max| Query::Next { bytes_max }),
@@ -201,6 +207,43 @@ mod tests {
         })
     }
 
+    #[test]
+    fn the_messages_of_level_2_have_the_bytes_of_release_0_2_0() {
+        let number = |value: u64| value.to_le_bytes().to_vec();
+        let list = [vec![1, 0, 0, 0], number(9)].concat();
+        let epoch = Epoch { seq: 5, rep: 6, round: 7 };
+        for (query, bytes) in [
+            (
+                Query::Open { epoch, log_end: None, sums: vec![9] },
+                [&[1][..], &number(5), &[6, 0, 0, 0, 7, 0, 0, 0], &list].concat(),
+            ),
+            (Query::Entries { inodes: vec![9], bytes_max: PIECE_MAX }, [&[2][..], &list].concat()),
+            (Query::Next { bytes_max: PIECE_MAX }, vec![3]),
+            (Query::Close, vec![4]),
+        ] {
+            let (request, bytes) = (
+                Request { learner: node(3), transfer: 8, query },
+                [vec![3, 0, 0, 0], number(8), bytes].concat(),
+            );
+            assert_eq!(
+                (request.encode(), Request::decode(bytes.clone().into())),
+                (bytes.into(), Ok(request))
+            );
+        }
+        let header = Header {
+            position: 4,
+            checksum: Checksum::from_bytes([2; 32]),
+            continues_log: false,
+            address: "a".into(),
+        };
+        let response = Response {
+            transfer: 8,
+            chunk: Some(Chunk { header: Some(header), last: false, bytes: Bytes::new() }),
+        };
+        let bytes = [number(8), vec![1], number(4), vec![2; 32], vec![1, 0, b'a', 0]].concat();
+        assert_eq!((response.encode(), Response::decode(bytes.clone().into())), (bytes.into(), Ok(response)));
+    }
+
     proptest! {
         #[test]
         fn requests_and_responses_round_trip(transfer: u64, query in queries(), chunk in option::of(chunks())) {
@@ -217,7 +260,7 @@ mod tests {
         }
 
         #[test]
-        fn decoding_never_panics(kind in 0u8..6, bytes in vec(any::<u8>(), 0..80)) {
+        fn decoding_never_panics(kind in 0u8..9, bytes in vec(any::<u8>(), 0..80)) {
             let _ = Request::decode([&[1; 12][..], &[kind], &bytes].concat().into());
             let _ = Response::decode([&[1; 8][..], &[kind], &bytes].concat().into());
         }

@@ -46,6 +46,8 @@ pub enum Feature {
     Reserve,
     /// Forked histories are ranked by users' changes and overrides (`fork.rs`). The participants of each round decide it.
     Lineage,
+    /// A learner chooses the size of each piece, and fetches only the log records that it lacks. Its sources need it.
+    PacedTransfers,
 }
 
 impl Feature {
@@ -54,8 +56,7 @@ impl Feature {
     pub const fn level(self) -> Level {
         match self {
             Self::ExtensibleRecords | Self::Learners => Level(2),
-            Self::Reserve => Level(3),
-            Self::Lineage => Level(3),
+            Self::Reserve | Self::Lineage | Self::PacedTransfers => Level(3),
         }
     }
 }

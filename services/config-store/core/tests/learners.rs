@@ -324,7 +324,7 @@ fn a_long_transfer_leaves_the_ring_when_direct_calls_work_again() {
         [3, 1, 2].into_iter().for_each(|id| world.drain_alone(node(id)));
         world.pass(Duration::from_millis(500));
     };
-    while is_direct(&world) {
+    while is_direct(&world) || world.replica(node(3)).catch_up_progress().unwrap().entries_total.is_none() {
         step(&mut world);
     }
     world.calls = Calls::Held;
@@ -661,6 +661,37 @@ fn after_a_start_of_all_nodes_a_slow_one_gets_the_full_timeout() {
     world.machines.get_mut(&node(3)).unwrap().stopped = true;
     world.partition(&[world.ids()]);
     assert_eq!(write_time(&mut world, 1), Duration::from_secs(2));
+}
+
+#[test]
+fn a_learner_and_a_member_at_level_2_use_pieces_of_the_full_size() {
+    for old in [1, 3] {
+        let mut world = synced(3);
+        world.kill_process(node(old));
+        world.machines.get_mut(&node(old)).unwrap().level = Level::new(2);
+        world.start_process(node(old));
+        world.run_until("all in sync", 5, World::all_synced);
+        write_files(&mut world, 20, 1);
+        world.calls = Calls::Held;
+        wipe(&mut world, 3);
+
+        // The kind follows the learner's ID and that of the transfer. Level 2 has the kinds 1 to 4.
+        let mut kinds = BTreeSet::new();
+        while let Some((.., request)) = world.machines[&node(3)].fetches.front() {
+            kinds.insert(request[12]);
+            world.pass(Duration::from_secs(if kinds.len() > 1 { 4 } else { 0 }));
+            fetch_pieces(&mut world, 1);
+        }
+        for event in &world.components[0].order {
+            if let Event::Message { payload, .. } = event
+                && let Message::Fetch { request, .. } = Signed::decode(payload.clone()).unwrap().message
+            {
+                kinds.insert(request[12]);
+            }
+        }
+        assert_eq!(Vec::from_iter(kinds), [1, 2, 3, 4]);
+        assert!(world.all_synced() && world.same_trees());
+    }
 }
 
 #[test]

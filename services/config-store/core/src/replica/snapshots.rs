@@ -72,7 +72,7 @@ impl Replica {
         learner: NodeId,
         transfer: u64,
         epoch: Epoch,
-        log_end: LogEnd,
+        log_end: Option<LogEnd>,
         sums: &[u64],
     ) -> Option<Chunk> {
         let (history, address) = (self.history(), self.address());
@@ -80,8 +80,9 @@ impl Replica {
         if active.epoch != epoch {
             return None;
         }
-        let continues_log = self.log.get(log_end.version).is_some_and(|record| record.chain == log_end.chain);
-        let since = if continues_log { log_end.version } else { 0 };
+        let shared =
+            log_end.filter(|end| self.log.get(end.version).is_some_and(|record| record.chain == end.chain));
+        let (continues_log, since) = (shared.is_some(), shared.map_or(0, |end| end.version));
         let header = Header {
             position: active.ledger.position(),
             checksum: self.tree.checksum(),

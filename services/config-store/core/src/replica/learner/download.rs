@@ -51,13 +51,13 @@ pub(super) struct Download {
 
 impl Download {
     /// A transfer whose first request is outstanding.
-    pub(super) fn new(id: u64, source: NodeId, requested: Instant, deadline: Instant) -> Self {
+    pub(super) fn new(id: u64, source: NodeId, pace: Pace, requested: Instant, deadline: Instant) -> Self {
         Self {
             id,
             source,
             requested,
             delivery: Duration::ZERO,
-            pace: Pace::default(),
+            pace,
             deadline: Some(deadline),
             backlog: None,
             header: None,

@@ -33,6 +33,7 @@ use super::{
 use crate::{
     fetch::{LogEnd, Query, Request, Response},
     io::{Output, Progress},
+    level::Feature,
     message::Message,
     transfer::bucket_sums,
 };
@@ -41,6 +42,8 @@ use crate::{
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a source has for a piece, in addition to the time of the fastest one.
 const PIECE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The same if the source runs release 0.2.0, and sends only pieces of the full size.
+const UNPACED_TIMEOUT: Duration = Duration::from_secs(5);
 /// This many timeouts are attributed to hung sources or gateways. After them all nodes seem to be slow, and each doubles both limits.
 const SHORT_TIMEOUTS: u32 = 4;
 /// The limits stop doubling at about a minute.
@@ -62,6 +65,8 @@ pub(super) struct Learner {
     diverged: bool,
     /// Bucket sums have missed a difference.
     compares_all: bool,
+    /// The other members support [`Feature::PacedTransfers`].
+    is_paced: bool,
     parts: BTreeMap<NodeId, Parts>,
     /// The last durability report of each member.
     reports: BTreeMap<NodeId, Mark>,
@@ -82,12 +87,12 @@ impl Learner {
         timeout * (1 << self.timeouts.saturating_sub(SHORT_TIMEOUTS - 1).min(DOUBLINGS_MAX))
     }
 
-    /// Counts a timeout; that of a point-to-point call also as a failed call.
-    fn timed_out(&mut self, now: Instant) {
+    /// Counts a timeout; that of a point-to-point call also as a failed call, unless a slow link can explain it.
+    fn timed_out(&mut self) {
         self.timeouts = self.timeouts.saturating_add(1);
         let is_open = self.download.as_ref().is_some_and(|download| download.header.is_some());
-        if is_open && self.route.is_direct() {
-            self.route.call_failed(now);
+        if is_open && self.is_paced && self.route.is_direct() {
+            self.route.call_failed();
         }
     }
 
@@ -155,7 +160,12 @@ impl Replica {
 
     pub(super) fn start_learning(&mut self, start: EpochStart, common: u64, diverged: bool) {
         tracing::info!(node = %self.settings.node, epoch = %start.epoch, version = self.tree.version(), "catching up as a learner");
+        // Every member decodes the requests on the ring. One that has announced nothing only counts them as malformed.
+        let announced = self.members().iter().filter(|node| self.levels.announced.contains_key(node));
+        let levels = start.participants.iter().chain(announced).map(|node| self.levels.supported_by(*node));
+        let is_paced = levels.fold(self.settings.level, Ord::min) >= Feature::PacedTransfers.level();
         self.phase = Phase::Learning(Box::new(Learner {
+            is_paced,
             sources: Sources::new(&start.participants, self.settings.node),
             start,
             common,
@@ -175,18 +185,18 @@ impl Replica {
         if let Phase::Learning(learner) = &mut self.phase
             && learner.deadline().is_some_and(|deadline| deadline <= now)
         {
-            learner.timed_out(now);
+            learner.timed_out();
             self.download_failed(now, "the source did not respond");
         }
         let Phase::Learning(learner) = &mut self.phase else { return };
-        let timeout = learner.backed_off(PIECE_TIMEOUT);
+        let timeout = learner.backed_off(if learner.is_paced { PIECE_TIMEOUT } else { UNPACED_TIMEOUT });
         let Some(download) = &mut learner.download else { return self.open_download(now) };
         if download.deadline.is_some() || !self.staging.has_room() {
             return;
         }
         // Not within the index, which a failed call would start over.
         if download.difference.is_some() && learner.route.retry_direct(now) {
-            download.pace = Pace::default();
+            download.pace = Pace::new(learner.is_paced);
         }
         learner.sources.request_sent();
         download.requested = now;
@@ -210,10 +220,11 @@ impl Replica {
         self.transfers += 1;
         let transfer = self.settings.incarnation.wrapping_add(self.transfers);
         let sums = if learner.compares_all { Vec::new() } else { bucket_sums(&self.tree) };
-        let log_end = LogEnd { version: self.log.tip(), chain: *self.log.chain() };
+        let log_end = learner.is_paced.then(|| LogEnd { version: self.log.tip(), chain: *self.log.chain() });
         let query = Query::Open { epoch: learner.start.epoch, log_end, sums };
         // Until the request is delivered, the source is not at fault, and another request would only wait behind this one.
-        learner.download = Some(Download::new(transfer, source, now, now + RING_TIMEOUT_MAX));
+        learner.download =
+            Some(Download::new(transfer, source, Pace::new(learner.is_paced), now, now + RING_TIMEOUT_MAX));
         let request = Request { learner: self.settings.node, transfer, query }.encode();
         self.send_control(Message::Fetch { to: source, request });
     }
@@ -245,7 +256,7 @@ impl Replica {
         if let Phase::Learning(learner) = &mut self.phase {
             match &response {
                 Some(response) => learner.route.call_returned(response.len()),
-                None => learner.route.call_failed(now),
+                None => learner.route.call_failed(),
             }
         }
         match response {

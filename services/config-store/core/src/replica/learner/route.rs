@@ -13,22 +13,21 @@ const RING_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Route {
     failures: u32,
-    /// Since when the ring is in use.
+    is_on_ring: bool,
+    /// Since when entries come through the ring.
     ring_since: Option<Instant>,
     retries: u32,
 }
 
 impl Route {
     pub(super) fn is_direct(&self) -> bool {
-        self.ring_since.is_none()
+        !self.is_on_ring
     }
 
     /// A point-to-point call has failed or timed out.
-    pub(super) fn call_failed(&mut self, now: Instant) {
+    pub(super) fn call_failed(&mut self) {
         self.failures += 1;
-        if self.failures >= FAILURES_MAX {
-            self.ring_since = Some(now);
-        }
+        self.is_on_ring = self.failures >= FAILURES_MAX;
     }
 
     /// Only a piece of the full size clears the failures: a path with a wrong MTU carries small ones.
@@ -42,8 +41,10 @@ impl Route {
     pub(super) fn retry_direct(&mut self, now: Instant) -> bool {
         let period = RING_PERIOD.saturating_mul(2_u32.saturating_pow(self.retries));
         let is_due =
-            self.ring_since.take_if(|since| now.saturating_duration_since(*since) >= period).is_some();
-        self.retries += u32::from(is_due);
+            self.is_on_ring && now.saturating_duration_since(*self.ring_since.get_or_insert(now)) >= period;
+        if is_due {
+            (self.is_on_ring, self.ring_since, self.retries) = (false, None, self.retries + 1);
+        }
         is_due
     }
 }
