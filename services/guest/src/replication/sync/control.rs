@@ -295,9 +295,9 @@ pub(crate) async fn migration_ended(guests: &Guests, vmid: Vmid) {
         // The source's writes have moved with the guest.
         if upkeep::migration_source(guests, vmid).await?.as_ref() == Some(&guests.node) {
             local::clear_alone(guests, vmid).await?;
+            volumes::inherit(guests, &driver, &record, true).await?;
         }
-        // At once, or an immediate migration back would leave the volumes that this node keeps as a replica behind.
-        volumes::inherit(guests, &driver, &record).await
+        Ok::<_, Error>(())
     };
     if let Err(error) = clean_up.await {
         tracing::warn!(

@@ -221,7 +221,7 @@ async fn check(guests: &Arc<Guests>, driver: &Arc<Driver>) -> Result<bool, Error
         destroyed::delete_replica(guests, driver).await?;
         return forget(guests, driver, is_owner).await.map(|()| false);
     };
-    volumes::inherit(guests, driver, &stored.value).await?;
+    volumes::inherit(guests, driver, &stored.value, false).await?;
     if stored.value.primary == guests.node && is_owner {
         match job(guests, vmid).await? {
             Found::Valid(job) if job.removal.is_none() => follow(guests, driver, &job, &stored.value).await?,

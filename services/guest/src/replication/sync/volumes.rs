@@ -21,6 +21,8 @@ use crate::{
 };
 
 const SECTOR: u64 = 512;
+/// A block volume may be this much larger than the primary's, because its storage has larger extents.
+const ROUNDING_MAX: u64 = 256 << 20;
 
 /// The size of a volume; `None` if it does not exist.
 async fn size(guests: &Guests, volume: &VolumeId) -> Result<Option<u64>, Error> {
@@ -36,6 +38,20 @@ async fn snapshots(guests: &Guests, volume: &VolumeId) -> Result<Vec<String>, Er
         return Ok(Vec::new());
     }
     Ok(guests.storages.with_plugin(volume, |plugin, volume| plugin.snapshots(volume)).await?)
+}
+
+/// Whether a volume with `found` bytes is the replica of an earlier disk of its name. After a failover, the VM would see the rest
+/// of that disk. One with snapshots is the same disk before a rollback.
+async fn is_of_larger_disk(
+    guests: &Guests,
+    volume: &VolumeId,
+    wanted: &api::ReplicaVolume,
+    found: Option<u64>,
+) -> Result<bool, Error> {
+    let rounding = if volume.is_file() { 0 } else { ROUNDING_MAX };
+    let is_larger = found.is_some_and(|bytes| bytes > wanted.bytes.saturating_add(rounding));
+    // A state disk has no key.
+    Ok(is_larger && !wanted.key.is_empty() && snapshots(guests, volume).await?.is_empty())
 }
 
 /// Deletes a volume, although the guest's config has its ID: that means the primary's.
@@ -98,18 +114,12 @@ pub(super) async fn prepare(
         local::write_owned(guests, vmid, &owned).await?;
     }
     let mut response = api::PrepareReplicaResponse::default();
-    let is_stamped =
-        local::stamp(guests, vmid).await?.is_some_and(|stamp| stamp.generation == record.generation);
+    // Only a copy that cannot be promoted, and that the resync compares in full anyway.
+    let stamp = local::stamp(guests, vmid).await?;
+    let may_replace = record.is_partial && stamp.is_none_or(|stamp| stamp.generation != record.generation);
     for (wanted, mut found) in request.volumes.into_iter().zip(sizes) {
-        // It may be the replica of an earlier disk of that name. After a failover, the VM would see the rest of that disk.
-        let is_larger = found.is_some_and(|bytes| bytes > wanted.bytes) && !wanted.key.is_empty();
         let volume = local::parse(&wanted.volume_id)?;
-        // One with snapshots is the same disk before a rollback, and a new volume would lack them.
-        if is_larger
-            && !is_stamped
-            && record.state != State::Current
-            && snapshots(guests, &volume).await?.is_empty()
-        {
+        if may_replace && is_of_larger_disk(guests, &volume, &wanted, found).await? {
             replica::end(vmid, &mut export).await?;
             local::remove_stamp(guests, vmid).await?;
             free(guests, &wanted.volume_id).await?;
@@ -136,22 +146,26 @@ pub(super) async fn prepare(
     Ok(response)
 }
 
-/// Notes that this node's part of the job is a replica, and adds the volumes that the record gives to it. The guest may lose one
-/// or return under other volume IDs before the first resync, and the old volumes must then still be deleted.
-pub(super) async fn inherit(guests: &Guests, driver: &Driver, record: &Record) -> Result<(), Error> {
-    if record.replica != guests.node || record.is_diverged {
+/// Makes the volumes that the record gives to this replica a part of the job, and those that it keeps after the guest
+/// `has_migrated` away. The guest may lose one or return under other volume IDs before the first resync; they are then deleted.
+pub(super) async fn inherit(
+    guests: &Guests,
+    driver: &Driver,
+    record: &Record,
+    has_migrated: bool,
+) -> Result<(), Error> {
+    if record.replica != guests.node || record.is_diverged || record.reusable.is_empty() && !has_migrated {
         return Ok(());
     }
     let _export = driver.export(guests).await;
     let before = local::owned(guests, driver.vmid, record).await?;
     let reusable = reusable(guests, driver.vmid, record).await?;
-    let was_primary = !before.is_replica
-        && !before.volumes.is_empty()
-        && !local::is_alone(guests, driver.vmid, record).await?;
-    if !was_primary && reusable.is_subset(&before.volumes) {
+    if reusable.is_subset(&before.volumes) && (before.is_replica || !has_migrated) {
         return Ok(());
     }
-    let owned = Owned { volumes: &before.volumes | &reusable, is_replica: true, ..before };
+    // A primary's list may still have a detached disk, which another guest can use.
+    let kept = if before.is_replica { before.volumes.clone() } else { &before.volumes & &record.volumes };
+    let owned = Owned { volumes: &kept | &reusable, is_replica: true, ..before };
     local::write_owned(guests, driver.vmid, &owned).await
 }
 
