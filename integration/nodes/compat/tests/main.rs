@@ -6,6 +6,7 @@ mod journal;
 mod long_fencing;
 mod long_hardware;
 mod long_joins;
+mod long_learners;
 mod long_levels;
 mod long_links;
 mod long_nodes;
