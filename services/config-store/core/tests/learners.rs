@@ -679,7 +679,7 @@ fn a_learner_and_a_member_at_level_2_use_pieces_of_the_full_size() {
         let mut kinds = BTreeSet::new();
         while let Some((.., request)) = world.machines[&node(3)].fetches.front() {
             kinds.insert(request[12]);
-            world.pass(Duration::from_secs(if kinds.len() > 1 { 4 } else { 0 }));
+            world.pass(Duration::from_secs(if kinds.len() > 1 { 2 } else { 0 }));
             fetch_pieces(&mut world, 1);
         }
         for event in &world.components[0].order {
@@ -691,6 +691,24 @@ fn a_learner_and_a_member_at_level_2_use_pieces_of_the_full_size() {
         }
         assert_eq!(Vec::from_iter(kinds), [1, 2, 3, 4]);
         assert!(world.all_synced() && world.same_trees());
+    }
+}
+
+#[test]
+fn at_level_2_hung_direct_calls_lead_to_the_ring_only_if_it_is_fast() {
+    for (transit_ms, state) in [(0, State::Synced), (200, State::Synchronising)] {
+        let mut world = synced(3);
+        write_files(&mut world, 2, 1);
+        world.machines.get_mut(&node(3)).unwrap().level = Level::new(2);
+        world.calls = Calls::Held;
+        wipe(&mut world, 3);
+        for _ in 0..2 {
+            world.pass(Duration::from_millis(2500));
+            world.drain_alone(node(3));
+            world.pass(Duration::from_millis(transit_ms));
+            world.drain();
+        }
+        assert_eq!(world.replica(node(3)).state(), state);
     }
 }
 

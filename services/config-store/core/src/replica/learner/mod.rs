@@ -43,7 +43,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a source has for a piece, in addition to the time of the fastest one.
 const PIECE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The same if the source runs release 0.2.0, and sends only pieces of the full size.
-const UNPACED_TIMEOUT: Duration = Duration::from_secs(5);
+const UNPACED_TIMEOUT: Duration = Duration::from_millis(2500);
+/// If the request for the snapshot, with its 8 KiB of sums, gets its response within this time, the ring carries such a piece in time.
+const FAST_OPENING: Duration = Duration::from_millis(75);
 /// This many timeouts are attributed to hung sources or gateways. After them all nodes seem to be slow, and each doubles both limits.
 const SHORT_TIMEOUTS: u32 = 4;
 /// The limits stop doubling at about a minute.
@@ -90,8 +92,8 @@ impl Learner {
     /// Counts a timeout; that of a point-to-point call also as a failed call, unless a slow link can explain it.
     fn timed_out(&mut self) {
         self.timeouts = self.timeouts.saturating_add(1);
-        let is_open = self.download.as_ref().is_some_and(|download| download.header.is_some());
-        if is_open && self.is_paced && self.route.is_direct() {
+        let opening = self.download.as_ref().and_then(|download| download.opening);
+        if opening.is_some_and(|time| self.is_paced || time <= FAST_OPENING) && self.route.is_direct() {
             self.route.call_failed();
         }
     }
@@ -281,8 +283,10 @@ impl Replica {
         let Phase::Learning(learner) = &mut self.phase else { return };
         let Some(download) = &mut learner.download else { return };
         self.stats.transfer_bytes_received += chunk.bytes.len() as u64;
-        if download.header.is_some() {
-            download.pace.record(chunk.bytes.len(), now.saturating_duration_since(download.requested));
+        let time = now.saturating_duration_since(download.requested);
+        match download.opening {
+            Some(_) => download.pace.record(chunk.bytes.len(), time),
+            None => download.opening = Some(time),
         }
         let staged = self.staging.size();
         if let Err(error) = download.receive(chunk, &self.tree, &mut self.staging, &mut self.builder) {
