@@ -28,6 +28,8 @@ use crate::{
 
 /// Interval between progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a copy waits for the first measurement of its target's free space.
+const WATCH_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The tasks of this node.
 #[derive(Debug)]
@@ -76,6 +78,8 @@ pub(crate) struct ByteCounters {
     pub(crate) done: AtomicU64,
     /// Bytes processed that were not skipped as zero.
     pub(crate) data: AtomicU64,
+    /// Cancelled once the watch of the free space has taken its first measurement.
+    watched: CancellationToken,
 }
 
 impl Tasks {
@@ -307,7 +311,14 @@ impl ByteCounters {
         self.data.store(done, Ordering::Relaxed);
     }
 
+    /// Waits briefly for the watch of the free space, which can tell exactly whether a copy fits only before it begins.
+    pub(crate) async fn wait_until_watched(&self) {
+        let _ = tokio::time::timeout(WATCH_WAIT_MAX, self.watched.cancelled()).await;
+    }
+
+    /// The progress, for the watch of the free space.
     fn progress(&self) -> Progress {
+        self.watched.cancel();
         Progress { total: self.total.load(Ordering::Relaxed), done: self.done.load(Ordering::Relaxed) }
     }
 

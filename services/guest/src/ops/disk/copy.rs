@@ -57,6 +57,7 @@ pub(crate) async fn fill(
         (task.cancelled.child_token(), task.counters.clone(), source.virtual_bytes);
     // The copy must not outlive a call that has given up on the storage.
     let _abandoned = cancelled.clone().drop_guard();
+    counters.wait_until_watched().await;
     let before = counters.total.fetch_add(bytes, Ordering::Relaxed);
     let observe = move |fraction: f64| {
         counters.set_done(before + (fraction * bytes as f64) as u64);

@@ -19,6 +19,10 @@ const DEFAULT_FLOOR_BYTES: u64 = 32 << 20;
 /// The same for the fastest writer.
 const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 const ALLOWANCE_MAX_BYTES: u64 = 16 << 20;
+/// How far a writer's progress can be ahead of its writes: the buffers of qemu-img.
+const AHEAD_MAX_BYTES: u64 = 16 << 20;
+/// How far it can be behind them, on a loaded host that reads the reports late.
+const BEHIND_MAX_BYTES: u64 = 64 << 20;
 
 /// How closely a storage can be followed.
 #[derive(Debug, Clone, Copy)]
@@ -113,7 +117,8 @@ pub async fn is_full(volumes: &Volumes, image: &VolumeId) -> Result<bool, Error>
     Ok(matches!(error, Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)))
 }
 
-/// Returns once a writer has to stop. The writer itself reports a storage that fails or hangs.
+/// Returns once a writer has to stop. The writer itself reports a storage that fails or hangs. `progress` is called after
+/// each measurement, and as often while none is needed.
 pub async fn watch(volumes: &Volumes, name: &str, progress: impl Fn() -> Progress) -> Error {
     let Ok(storage) = volumes.storages.storage(name).await else { return pending().await };
     let entry = &storage.entry;
@@ -127,17 +132,18 @@ pub async fn watch(volumes: &Volumes, name: &str, progress: impl Fn() -> Progres
     loop {
         let ended = volumes.creations.ended.load(Ordering::SeqCst);
         // A guest may start at any time.
-        if applies(volumes, entry)
-            && let Ok(space) = measure(&storage).await
-        {
-            let limit = limit.get_or_insert_with(|| Limit::new(configured(entry), space, timing));
+        let space = if applies(volumes, entry) { measure(&storage).await.ok() } else { None };
+        let progress = progress();
+        if let Some(space) = space {
+            let limit =
+                limit.get_or_insert_with(|| Limit::new(configured(entry), space, timing).after(progress));
             let (then, ended_then) = std::mem::replace(&mut last, (Instant::now(), ended));
             if volumes.creations.begun.load(Ordering::SeqCst) == ended_then {
                 limit.observe(space.free_bytes, then.elapsed());
             } else {
                 limit.skip_to(space.free_bytes);
             }
-            if limit.is_reached(progress(), if is_mounted_share { dirty_bytes() } else { 0 }) {
+            if limit.is_reached(progress, if is_mounted_share { dirty_bytes() } else { 0 }) {
                 return limit.error(volumes, name, "the copy");
             }
         }
@@ -177,8 +183,10 @@ pub struct Limit {
     /// The most that the default keeps free.
     default_max: u64,
     timing: Timing,
-    /// The free bytes before the writer's first.
+    /// The free bytes at the first measurement.
     start: u64,
+    /// The bytes that the writer had certainly processed by then.
+    written_before: u64,
     free: u64,
     /// The decline of `free` in about the last [`Timing::reaction`], as an exponentially decaying sum.
     recent: u64,
@@ -188,7 +196,12 @@ impl Limit {
     /// A limit for a writer that starts now.
     pub fn new(configured: Option<u64>, space: Space, timing: Timing) -> Self {
         let (default_max, free) = ((space.total_bytes / 10).min(DEFAULT_MAX_BYTES), space.free_bytes);
-        Self { configured, default_max, timing, start: free, free, recent: 0 }
+        Self { configured, default_max, timing, start: free, written_before: 0, free, recent: 0 }
+    }
+
+    /// The same limit for a writer that has made this progress already.
+    fn after(self, progress: Progress) -> Self {
+        Self { written_before: progress.done.saturating_sub(AHEAD_MAX_BYTES), ..self }
     }
 
     /// Takes a measurement, `elapsed` after the previous one.
@@ -229,10 +242,12 @@ impl Limit {
             return self.free < self.floor_with(self.recent + unaccounted);
         }
         // qemu-img reports its progress in steps of 1%.
-        let used = self.start.saturating_sub(self.free);
-        let remaining = total.saturating_sub(used.clamp(done, done.saturating_add(total / 64)));
-        // Progress also runs ahead of the writes, so the whole must have fitted, with its metadata.
-        let fits = total.saturating_add(total / 1024 + (1 << 20)) <= self.start && remaining <= self.free;
+        let used = self.start.saturating_sub(self.free) + self.written_before;
+        let unreported = total / 64 + self.recent.min(BEHIND_MAX_BYTES);
+        let remaining = total.saturating_sub(used.clamp(done, done.saturating_add(unreported)));
+        // Progress also runs ahead of the writes, so all that was left at the first measurement must have fitted, with its metadata.
+        let left = total.saturating_sub(self.written_before);
+        let fits = left.saturating_add(total / 1024 + (1 << 20)) <= self.start && remaining <= self.free;
         // A sparse disk or a compressed archive takes only a part of what is processed.
         let expected = (remaining as f64 * (used as f64 / done.max(1) as f64).min(1.0)) as u64;
         !fits && self.free < self.floor_with(self.recent.min(expected) + unaccounted)
@@ -299,6 +314,29 @@ mod tests {
         let (mut limit, progress) = (limit(None, 1000), Progress { total: 900 << 20, done: 500 << 20 });
         limit.observe(10 << 20, Duration::from_secs(60));
         assert!(limit.is_reached(progress, 0));
+    }
+
+    #[test]
+    fn a_writer_that_fits_completes_although_its_progress_is_read_late() {
+        let mut limit = limit(None, 136);
+        for written in (8..=128).step_by(8) {
+            limit.observe((136 - written) << 20, Duration::from_millis(60));
+            let progress = Progress { total: 128 << 20, done: written.saturating_sub(24) << 20 };
+            assert!(!limit.is_reached(progress, 0), "after {written} MiB");
+        }
+    }
+
+    #[test]
+    fn a_late_first_measurement_judges_the_rest_of_a_copy() {
+        let is_stopped = |free_before: u64| {
+            let progress = |done: u64| Progress { total: 128 << 20, done: done << 20 };
+            let mut limit = limit(None, free_before - 40).after(progress(40));
+            (48..=120).step_by(8).any(|written| {
+                limit.observe((free_before - written) << 20, Duration::from_millis(60));
+                limit.is_reached(progress(written), 0)
+            })
+        };
+        assert_eq!([150, 127].map(is_stopped), [false, true]);
     }
 
     #[test]
