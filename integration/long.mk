@@ -20,7 +20,7 @@ test-long: deps-system ## Run every long-* part below; that takes hours
 
 long-docs: docs ## The API documentation of all crates
 
-long-extended: nodes-extended bench-short ## What `make test-extended` runs
+long-extended: nodes-extended ## What `make test-extended` runs
 
 long-seeds: build ## 5,000 seeds of the ring, quorum and the config store
 	$(PART) $(BIN)/simulate --seeds 1..5000
