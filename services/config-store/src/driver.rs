@@ -84,6 +84,7 @@ enum PendingReply {
     Write(Option<u64>, oneshot::Sender<Result<(Applied, Option<proto::Entry>), Error>>),
     Transaction(oneshot::Sender<Result<(Applied, Vec<proto::Change>), Error>>),
     Barrier(oneshot::Sender<Result<(), Error>>),
+    Touch(oneshot::Sender<Result<Option<Bytes>, Error>>),
 }
 
 impl PendingReply {
@@ -93,6 +94,7 @@ impl PendingReply {
             Self::Write(_, responder) => drop(responder.send(Err(error))),
             Self::Transaction(responder) => drop(responder.send(Err(error))),
             Self::Barrier(responder) => drop(responder.send(Err(error))),
+            Self::Touch(responder) => drop(responder.send(Err(error))),
         }
     }
 }
@@ -235,6 +237,11 @@ impl Driver {
             Command::Barrier { deadline, responder } => {
                 let handle = self.next_handle(PendingReply::Barrier(responder));
                 self.feed(Input::Barrier { handle, id: RequestId(rand::random()), deadline });
+            }
+            Command::Touch { path, deadline, responder } => {
+                let (handle, id) =
+                    (self.next_handle(PendingReply::Touch(responder)), RequestId(rand::random()));
+                self.feed(Input::Touch { handle, id, path, mtime: clock::now() as u32, deadline });
             }
             Command::Watch { prefixes, after, responder } => {
                 let _ = responder.send(self.watchers.add(
@@ -540,6 +547,11 @@ impl Driver {
                     self.store.write(batch);
                 }
                 Output::Reply { handle, reply } => self.reply(handle, reply),
+                Output::Touched { handle, content } => {
+                    if let Some(PendingReply::Touch(responder)) = self.pending.remove(&handle) {
+                        let _ = responder.send(Ok(content));
+                    }
+                }
                 Output::Performed { envelope, result, .. } => {
                     self.record_operation(&envelope, result.is_ok())
                 }
@@ -633,6 +645,7 @@ impl Driver {
                 let _ = responder.send(reply.map(|applied| (applied.clone(), self.changes_of(&applied))));
             }
             PendingReply::Barrier(responder) => drop(responder.send(reply.map(|_| ()))),
+            PendingReply::Touch(responder) => drop(responder.send(reply.map(|_| None))),
         }
     }
 

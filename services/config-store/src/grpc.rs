@@ -176,7 +176,7 @@ fn request_id(bytes: &Bytes) -> Result<RequestId, Error> {
 }
 
 /// The request's deadline: shortly before the caller's, so that it receives a specific error instead of a timeout.
-fn deadline<T>(request: &Request<T>) -> Instant {
+pub(crate) fn deadline<T>(request: &Request<T>) -> Instant {
     let wanted = request.metadata().get(GRPC_TIMEOUT).and_then(|value| value.to_str().ok());
     let wanted = wanted.and_then(timeout::parse).unwrap_or(WRITE_DEADLINE).min(WRITE_DEADLINE);
     Instant::now() + timeout::ahead_of(wanted)

@@ -48,6 +48,11 @@ pub(crate) enum Command {
         deadline: Instant,
         responder: Responder<()>,
     },
+    Touch {
+        path: ConfigPath,
+        deadline: Instant,
+        responder: Responder<Option<Bytes>>,
+    },
     Watch {
         prefixes: Vec<ConfigPath>,
         after: Option<Resume>,
@@ -131,6 +136,15 @@ impl ReplicaHandle {
     /// After this, a read is no older than any write that was acknowledged before.
     pub(crate) async fn barrier(&self, deadline: Instant) -> Result<(), Error> {
         self.call(|responder| Command::Barrier { deadline, responder }).await?
+    }
+
+    /// See [`config_store_core::Input::Touch`].
+    pub(crate) async fn touch_as_learner(
+        &self,
+        path: ConfigPath,
+        deadline: Instant,
+    ) -> Result<Option<Bytes>, Error> {
+        self.call(|responder| Command::Touch { path, deadline, responder }).await?
     }
 
     pub(crate) async fn watch(

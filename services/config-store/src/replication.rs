@@ -10,14 +10,14 @@ use quorate_pki::{
     peer,
 };
 use quorate_proto::config::v1::{
-    FetchSnapshotRequest, FetchSnapshotResponse, replication_service_client::ReplicationServiceClient,
-    replication_service_server::ReplicationService,
+    FetchSnapshotRequest, FetchSnapshotResponse, TouchAsLearnerRequest, TouchAsLearnerResponse,
+    replication_service_client::ReplicationServiceClient, replication_service_server::ReplicationService,
 };
 use quorate_types::NodeId;
 use tokio::sync::{mpsc, watch};
 use tonic::{Request, Response, Status};
 
-use crate::handle::ReplicaHandle;
+use crate::{error::Error, grpc::deadline, handle::ReplicaHandle};
 
 /// Timeout for connecting to a gateway. The learner's own timeout usually ends the call first; on a slow network, it may be this long.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -123,5 +123,14 @@ impl ReplicationService for ReplicationGrpc {
     ) -> Result<Response<FetchSnapshotResponse>, Status> {
         let payload = self.0.serve(request.into_inner().payload).await?;
         Ok(Response::new(FetchSnapshotResponse { payload }))
+    }
+
+    async fn touch_as_learner(
+        &self,
+        request: Request<TouchAsLearnerRequest>,
+    ) -> Result<Response<TouchAsLearnerResponse>, Status> {
+        let (deadline, path) = (deadline(&request), request.into_inner().path);
+        let path = path.parse().map_err(|source| Error::Path { path, source })?;
+        Ok(Response::new(TouchAsLearnerResponse { content: self.0.touch_as_learner(path, deadline).await? }))
     }
 }

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -97,6 +98,8 @@ struct MainThread {
 enum Completion {
     /// After a failure, also the agent's file as the config store has it now.
     Renewal(WriteResult, Option<File>),
+    /// The agent's file at a touch, which has replaced the renewal.
+    Touch(String),
     /// The guests whose lease this node holds; `None` if a read failed.
     Leases(Option<BTreeSet<Sid>>),
     /// A start, stop or migration.
@@ -267,7 +270,8 @@ impl Driver {
         let before = std::mem::replace(&mut self.files, snapshot.files.clone());
         let mut files = self.files.clone();
         let path = agent_path(&self.inputs.name);
-        self.own_file.take_if(|own| own.version <= files.version(&path));
+        // A renewal from the empty files of a wiped store must not replace the file.
+        self.own_file.take_if(|own| files.is_empty() || own.version <= files.version(&path));
         if self.own_file.is_some() {
             files.set(&path, self.own_file.clone());
         }
@@ -285,7 +289,7 @@ impl Driver {
             self.agent.set_quorum(now, quorum);
             self.agent.set_unsynced(unsynced);
             let has_watchdog = !self.inputs.fence_delay.is_zero();
-            if snapshot.is_current && self.inventory != inventory {
+            if snapshot.is_current && !files.is_empty() && self.inventory != inventory {
                 self.inventory = inventory;
                 self.pinned = self.inventory.pinned(&self.inputs.name, has_watchdog);
             }
@@ -357,9 +361,26 @@ impl Driver {
         let (store, completion_sender) =
             (self.store.with_write_timeout(timeout), self.completion_sender.clone());
         let (path, attempt) = (agent_path(&self.inputs.name), self.failed_renewals + 1);
+        let toucher = self
+            .agent
+            .may_touch()
+            .then(|| self.store.with_write_timeout(times::touch_timeout(self.lifetime)));
         tokio::spawn(async move {
             let (written, is_unsent) = if may_write {
-                write(&store, &edit, sync_timeout, attempt).await
+                let mut writing = pin!(write(&store, &edit, sync_timeout, attempt));
+                loop {
+                    let result = tokio::time::timeout(times::TOUCH_DELAY, &mut writing).await.ok();
+                    if matches!(result, None | Some((WriteResult::Unknown, _)))
+                        && let Some(store) = &toucher
+                        && let Some(text) = store.touch_as_learner(&path).await
+                    {
+                        let _ = completion_sender.send(Completion::Touch(text)).await;
+                        return;
+                    }
+                    if let Some(result) = result {
+                        break result;
+                    }
+                }
             } else {
                 (WriteResult::Unknown, false)
             };
@@ -368,7 +389,9 @@ impl Driver {
                 own_file = store.read(&path).await.ok().flatten();
                 let has_cause = |expected| own_file.as_ref().is_some_and(|file| file.version > expected);
                 // An unsent renewal is replaced at once, and so is one that conflicts with a version that is now known.
-                if !is_unsent && !matches!(edit, Edit::Put { expected, .. } if has_cause(expected)) {
+                if !is_unsent
+                    && !matches!(edit, Edit::Put { expected: expected @ 1.., .. } if has_cause(expected))
+                {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
@@ -416,6 +439,16 @@ impl Driver {
                 let is_renewed = matches!(written, WriteResult::Acknowledged(_));
                 self.failed_renewals = if is_renewed { 0 } else { self.failed_renewals + 1 };
                 let outputs = self.agent.handle_write_result(written);
+                self.execute(outputs);
+            }
+            Completion::Touch(text) => {
+                self.failed_renewals += 1;
+                if self.failed_renewals.is_power_of_two() {
+                    tracing::info!(
+                        "the local replica is catching up; touched the status file instead of renewing the lease"
+                    );
+                }
+                let outputs = self.agent.handle_touch(&text);
                 self.execute(outputs);
             }
             Completion::Leases(held) => {

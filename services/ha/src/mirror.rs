@@ -291,8 +291,10 @@ impl Mirror {
             .map(|(path, version)| (path, version > 0))
             .partition(|(path, _)| can_wait(path));
         self.fetch(others).await?;
-        // After a crash, the lease must not wait for thousands of configs.
-        if !self.outputs.snapshots.borrow().is_loaded {
+        // After a crash, or once a wiped store has caught up, the lease must not wait for thousands of configs.
+        let published = self.outputs.snapshots.borrow().clone();
+        let is_in_use = !self.files.resources().is_empty() && self.files.agents().next().is_some();
+        if !published.is_loaded || (published.files.is_empty() && is_in_use) {
             self.publish(false);
         }
         self.fetch(configs).await

@@ -94,6 +94,12 @@ impl Store {
         Ok(changed.map_or(response.version, |entry| entry.version))
     }
 
+    /// See [`ConfigStore::touch_as_learner`]. An error counts as no confirmation: the renewal beside it reports the cause.
+    pub(crate) async fn touch_as_learner(&self, path: &str) -> Option<String> {
+        let content = self.client.touch_as_learner(path).await.ok()??;
+        Some(String::from_utf8_lossy(&content).into_owned())
+    }
+
     /// The kind of a guest; `None` if it exists on no node.
     pub(crate) async fn guest_kind(&self, sid: Sid) -> Result<Option<GuestKind>> {
         Ok(self.client.guest(sid.vmid()).await?.map(|guest| GuestKind::of_index(&guest.r#type)))

@@ -179,7 +179,7 @@ nobody:
     config.Config Reload
     config.Status Publish AppendLog SetDebug Fetch GetGuestProperties VerifyToken GetGenerated
     config.History Backup GetConflict RestoreConflict DismissConflict DropConflict
-    config.Replication FetchSnapshot
+    config.Replication FetchSnapshot TouchAsLearner
     guest.Guest GetCommandLine Monitor RescanVolumes
     guest.Backup ImportDisk
     guest.ReplicationJob PromoteReplica

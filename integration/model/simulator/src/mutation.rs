@@ -118,6 +118,8 @@ pub enum Mutation {
     RetryRenewalEarly,
     /// had lets a renewal age in configd's queue while the replicas synchronize.
     KeepUnsentRenewal,
+    /// had lets its lease expire while the replica is a learner.
+    NoTouch,
     /// After an outage, the manager does not wait for the nodes that return last.
     NoGrace,
     /// had counts a start without its storage as failed.
@@ -148,7 +150,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 68] = [
+    pub const ALL: [Self; 69] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -204,6 +206,7 @@ impl Mutation {
         Self::IgnoreReadmission,
         Self::RetryRenewalEarly,
         Self::KeepUnsentRenewal,
+        Self::NoTouch,
         Self::NoGrace,
         Self::GiveUpOnStorage,
         Self::DropExemptions,

@@ -4,15 +4,19 @@ use std::{
     fs,
     io::Write as _,
     process::{Child, Command, Stdio},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use cluster_tests::{
     Lab, cli,
     findings::{clears, is_listed},
-    networks, wait,
+    networks, replicas, wait,
 };
-use guest_tests::{counted, create, ha, has_qemu, pid, run_ok, status_is};
+use guest_tests::{counted, create, ha, has_qemu, pid, process::can_run, run_ok, status_is};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use playground::{Mode, Node, Setup};
 use quorate_proto::membership::v1::{GetStatusRequest, membership_service_client::MembershipServiceClient};
 
@@ -143,6 +147,53 @@ async fn a_distant_node_joins_and_a_download_costs_it_no_lease() {
     assert!(highest.trim().parse::<u32>().unwrap() >= 100, "the queue reached only {highest} ms");
     assert_eq!(guarded(far).await, before);
     lab.settled(&lab.all()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_keeps_its_guest_while_its_store_catches_up_for_longer_than_a_failover() {
+    /// The lease of 10 s and the margin.
+    const TAKEOVER: Duration = Duration::from_secs(13);
+    let Some((lab, uplink)) = start(0).await else { return };
+    let far = lab.node(3);
+    lab.join(far).await;
+    for index in 0..10 {
+        cli::put(lab.node(1), &format!("large-{index}"), &index.to_string().repeat(500_000)).await;
+    }
+    lab.settled(&lab.all()).await;
+    let before = start_ha_guest(far).await;
+    // The store takes 20 s.
+    uplink.run("tc qdisc add dev n3e0 root tbf rate 2mbit burst 16kb latency 100ms").unwrap();
+
+    let send =
+        |daemon, signal| kill(Pid::from_raw(far.pid(daemon).expect("it runs")), signal).expect("it runs");
+    // The supervisor would replace configd before its store is deleted.
+    send(quorate_node::NAME, Signal::SIGSTOP);
+    send("configd", Signal::SIGKILL);
+    fs::rename(far.root().state_dir("configd"), far.root().state_dir("lost")).unwrap();
+    send(quorate_node::NAME, Signal::SIGCONT);
+    let lease = far.root().run_dir().join("ha-lease");
+    let unguarded = tokio::spawn(async move {
+        while fs::read_to_string(&lease).is_ok_and(|text| text.contains("vm:100")) {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    });
+    let (wiped, mut was_frozen) = (Instant::now(), false);
+    wait::until("the store has caught up", async || {
+        assert!(can_run(far, "100"), "the guest was suspended after {:?}", wiped.elapsed());
+        was_frozen |= ha(lab.node(1), &["status"]).await.contains("vm:100 (hp3, freeze)");
+        let status = replicas::status(far).await?;
+        quorate_client::is_writable(&status).then_some(()).ok_or(format!("{status:?}"))
+    })
+    .await;
+    assert!(wiped.elapsed() > TAKEOVER && was_frozen, "it caught up in {:?}", wiped.elapsed());
+
+    wait::until("the guest is managed again", async || {
+        let status = ha(lab.node(1), &["status"]).await;
+        status.contains("vm:100 (hp3, started)").then_some(()).ok_or(status)
+    })
+    .await;
+    assert_eq!(guarded(far).await, before);
+    assert!(!unguarded.is_finished(), "a renewal from the empty store has dropped the guest");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,8 @@
 //! They travel point to point, or inside `Fetch` and `Fetched` messages of the group. A learner has one request outstanding.
 //! Every request starts with the learner's node id (4 bytes), the transfer id (8) and a kind (1); every response with the
 //! transfer id and a kind. Requests of kinds 5 to 7 and responses of kind 3 need [`Feature::PacedTransfers`](crate::Feature).
+//!
+//! A `Fetched` message also carries a [`Confirmation`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_types::NodeId;
@@ -12,6 +14,7 @@ use crate::{
     epoch::Epoch,
     log::ChainHash,
     message::{BUCKETS, PIECE_MAX, WANT_MAX, numbers, put_numbers},
+    operation::RequestId,
     wire::{Put, Reader, WireError},
 };
 
@@ -71,6 +74,29 @@ pub(crate) struct Header {
     pub(crate) continues_log: bool,
     /// Where the source takes point-to-point requests; empty if it has published no address.
     pub(crate) address: String,
+}
+
+/// The result of a learner's touch: 8 zero bytes in place of a transfer id, the kind, the request id, and the content.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Confirmation {
+    pub(crate) request: RequestId,
+    /// The touched file, with kind 4. `None`, with kind 5, if there is no such file or it is larger than a piece.
+    pub(crate) content: Option<Bytes>,
+}
+
+impl Confirmation {
+    pub(crate) fn encode(&self) -> Bytes {
+        let kind = if self.content.is_some() { 4 } else { 5 };
+        [&[0; 8][..], &[kind], &self.request.0, self.content.as_deref().unwrap_or_default()].concat().into()
+    }
+
+    /// `None` for other bytes, such as a [`Response`].
+    pub(crate) fn decode(bytes: Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let (_, kind) = (reader.u64().ok()?, reader.u8().ok().filter(|kind| matches!(kind, 4 | 5))?);
+        let request = RequestId(reader.array().ok()?);
+        Some(Self { request, content: (kind == 4).then(|| reader.rest()) })
+    }
 }
 
 impl Request {
@@ -250,7 +276,14 @@ mod tests {
             let request = Request { learner: node(3), transfer, query };
             prop_assert_eq!(Request::decode(request.encode()), Ok(request));
             let response = Response { transfer, chunk };
+            prop_assert_eq!(Confirmation::decode(response.encode()), None);
             prop_assert_eq!(Response::decode(response.encode()), Ok(response));
+        }
+
+        #[test]
+        fn confirmations_round_trip(request: [u8; 16], content in option::of(vec(any::<u8>(), 0..40))) {
+            let confirmation = Confirmation { request: RequestId(request), content: content.map(Bytes::from) };
+            prop_assert_eq!(Confirmation::decode(confirmation.encode()), Some(confirmation));
         }
 
         #[test]
@@ -263,6 +296,7 @@ mod tests {
         fn decoding_never_panics(kind in 0u8..9, bytes in vec(any::<u8>(), 0..80)) {
             let _ = Request::decode([&[1; 12][..], &[kind], &bytes].concat().into());
             let _ = Response::decode([&[1; 8][..], &[kind], &bytes].concat().into());
+            let _ = Confirmation::decode([&[1; 8][..], &[kind], &bytes].concat().into());
         }
     }
 }

@@ -79,6 +79,19 @@ pub enum Input {
         /// When the caller stops waiting.
         deadline: Instant,
     },
+    /// A local caller wants to set a file's modification time while this replica is a learner. The reply is [`Output::Touched`].
+    Touch {
+        /// Identifies the request in its reply.
+        handle: Handle,
+        /// Identifies it; unique.
+        id: RequestId,
+        /// The file.
+        path: ConfigPath,
+        /// This node's clock, whole UTC seconds.
+        mtime: u32,
+        /// When the caller stops waiting.
+        deadline: Instant,
+    },
     /// A batch is on disk, synced.
     Stored {
         /// Number of the batch.
@@ -143,6 +156,14 @@ pub enum Output {
         handle: Handle,
         /// The result.
         reply: Reply,
+    },
+    /// The one reply to an [`Input::Touch`].
+    Touched {
+        /// Which request.
+        handle: Handle,
+        /// The file's content at the touch, which is committed. `None` if no member has confirmed that, and at once unless
+        /// this replica is a learner.
+        content: Option<Bytes>,
     },
     /// An operation was applied here, rejected, or recognised as a duplicate. Emitted in the group's order, before it is
     /// committed: for spans, and for state derived from the tree.

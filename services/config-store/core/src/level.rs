@@ -48,6 +48,8 @@ pub enum Feature {
     Lineage,
     /// A learner chooses the size of each piece, and fetches only the log records that it lacks. Its sources need it.
     PacedTransfers,
+    /// A learner touches a file. It needs one participant that confirms the result.
+    LearnerTouches,
 }
 
 impl Feature {
@@ -56,7 +58,7 @@ impl Feature {
     pub const fn level(self) -> Level {
         match self {
             Self::ExtensibleRecords | Self::Learners => Level(2),
-            Self::Reserve | Self::Lineage | Self::PacedTransfers => Level(3),
+            Self::Reserve | Self::Lineage | Self::PacedTransfers | Self::LearnerTouches => Level(3),
         }
     }
 }

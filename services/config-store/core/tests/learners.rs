@@ -11,13 +11,13 @@ use crate::world::{Calls, Event, World, node};
 
 const FILE_BYTES: usize = 100_000;
 
-fn synced(count: u32) -> World {
+pub(crate) fn synced(count: u32) -> World {
     let mut world = World::new(23, count);
     world.run_until("all in sync", 5, World::all_synced);
     world
 }
 
-fn write_files(world: &mut World, count: usize, fill: u8) {
+pub(crate) fn write_files(world: &mut World, count: usize, fill: u8) {
     for index in 0..count {
         world.put(node(1), &format!("f{index}"), &vec![fill; FILE_BYTES]);
         world.drain();
@@ -25,7 +25,7 @@ fn write_files(world: &mut World, count: usize, fill: u8) {
 }
 
 /// Node 3 has lost its disk, and has the index of a snapshot of this many files.
-fn with_learner(files: usize) -> World {
+pub(crate) fn with_learner(files: usize) -> World {
     let mut world = synced(3);
     write_files(&mut world, files, 1);
     world.calls = Calls::Held;
@@ -37,7 +37,7 @@ fn with_learner(files: usize) -> World {
     world
 }
 
-fn wipe(world: &mut World, id: u32) {
+pub(crate) fn wipe(world: &mut World, id: u32) {
     world.kill_process(node(id));
     world.drain();
     world.machines.get_mut(&node(id)).unwrap().disk.clear();
@@ -52,7 +52,7 @@ fn fetch_pieces(world: &mut World, count: usize) {
     }
 }
 
-fn finish(world: &mut World) {
+pub(crate) fn finish(world: &mut World) {
     world.calls = Calls::Served;
     world.run_until("all in sync", 1, |world| world.all_synced() && world.same_trees());
 }

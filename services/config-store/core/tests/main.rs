@@ -14,5 +14,6 @@ mod reduced;
 mod seeds;
 mod status;
 mod synchronisation;
+mod touches;
 mod transaction;
 mod world;

@@ -430,7 +430,10 @@ fn config_store() -> Services {
                 each("DropConflict", || only(Local)),
             ],
         ),
-        service("quorate.config.v1.ReplicationService", [each("FetchSnapshot", || only(NodeCertificate))]),
+        service(
+            "quorate.config.v1.ReplicationService",
+            [each("FetchSnapshot", || only(NodeCertificate)), each("TouchAsLearner", || only(Local))],
+        ),
     ]
 }
 

@@ -47,7 +47,7 @@ pub struct Process {
 pub enum Output {
     /// Write the lease file for the guards, before executing any later output.
     PublishLease(LocalLease),
-    /// Write to the config store; report to [`Agent::handle_write_result`].
+    /// Write to the config store; report to [`Agent::handle_write_result`], or to [`Agent::handle_touch`].
     Write(Edit),
     /// Read the leases of these guests from the local replica, not from a snapshot; report to [`Agent::handle_leases`].
     ReadLeases(BTreeSet<Sid>),
@@ -98,6 +98,8 @@ pub struct Agent {
     /// The newest acknowledged version; the snapshot may be older.
     acknowledged: u64,
     pending_renewal: Option<Renewal>,
+    /// The guests that the last acknowledged renewal has covered, and every later one that may have been applied.
+    listed: BTreeSet<Sid>,
     in_flight: BTreeMap<Sid, String>,
     results: BTreeMap<String, Outcome>,
     /// Why commands are being retried, by their IDs.
@@ -143,6 +145,7 @@ impl Agent {
             mode: Mode::Active,
             leaving: false,
             is_minority: lease.overridden,
+            listed: lease.guarded.clone(),
             lease,
             last: None,
             version: 0,
@@ -241,6 +244,11 @@ impl Agent {
     /// Reports two successive snapshots of the config store, so that a merge that has discarded writes is noticed.
     pub fn compare_snapshots(&mut self, now: Moment, before: &Files, after: &Files) {
         self.merge.compare(now + takeover(self.lifetime), &self.name, before, after);
+        // The store may have been wiped. A renewal from its empty files must not replace the file.
+        let path = status::agent_path(&self.name);
+        if before.version(&path) > 0 && after.version(&path) == 0 {
+            self.version = 0;
+        }
     }
 
     /// Sets the mode, which the next renewal announces to the manager.

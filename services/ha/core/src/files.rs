@@ -198,6 +198,12 @@ impl Files {
         self.cluster.keys().chain(self.guests.files.keys()).map(String::as_str)
     }
 
+    /// Whether there is no file: HA has never been used, or the store was wiped and is catching up.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.paths().next().is_none()
+    }
+
     /// The text of a file; empty if it is not there.
     #[must_use]
     pub fn text(&self, path: &str) -> &str {

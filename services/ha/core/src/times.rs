@@ -19,6 +19,8 @@ pub const LEASE: Duration = quorate_formats::ha::local_lease::LEASE_MIN;
 pub const RENEW: Duration = Duration::from_secs(2);
 /// See [`renewal_sync_timeout`].
 const RENEWAL_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a renewal is pending before a learner touches the node's file instead.
+pub const TOUCH_DELAY: Duration = Duration::from_millis(800);
 /// See [`next_renewal`].
 const ALIGNMENT_TOLERANCE: Duration = Duration::from_millis(20);
 /// Minimum remaining lease for starting a guest.
@@ -81,6 +83,12 @@ pub fn renewal_timeout(lease: Duration, left: Duration) -> Duration {
 pub fn renewal_sync_timeout(lease: Duration, left: Duration) -> Duration {
     let is_last = !left.is_zero() && left <= RENEWAL_SYNC_TIMEOUT * 3 / 2;
     if is_last { write_timeout(lease) } else { RENEWAL_SYNC_TIMEOUT }
+}
+
+/// The deadline of a learner's touch. It leaves time for a second one, which other members may confirm.
+#[must_use]
+pub fn touch_timeout(lease: Duration) -> Duration {
+    lease / 3
 }
 
 /// The longest time that a quorum device with this `timeout` delays quorum after a node has gone silent.

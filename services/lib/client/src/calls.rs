@@ -8,7 +8,7 @@ use quorate_proto::config::v1::{
     AppendLogRequest, AppendLogResponse, DeleteRequest, DeleteResponse, GetGeneratedRequest,
     GetGeneratedResponse, GetRequest, GetResponse, GetStatusRequest, GetStatusResponse, ListGuestsRequest,
     ListGuestsResponse, ListRequest, ListResponse, MkdirRequest, MkdirResponse, PutRequest, PutResponse,
-    TransactRequest, TransactResponse,
+    TouchAsLearnerRequest, TouchAsLearnerResponse, TransactRequest, TransactResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -36,6 +36,7 @@ boxed_calls! {
     config_client.mkdir(MkdirRequest) -> MkdirResponse;
     config_client.list(ListRequest) -> ListResponse;
     config_client.get_status(GetStatusRequest) -> GetStatusResponse;
+    replication_client.touch_as_learner(TouchAsLearnerRequest) -> TouchAsLearnerResponse;
     status_client.list_guests(ListGuestsRequest) -> ListGuestsResponse;
     status_client.get_generated(GetGeneratedRequest) -> GetGeneratedResponse;
     status_client.append_log(AppendLogRequest) -> AppendLogResponse;

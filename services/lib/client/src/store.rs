@@ -10,8 +10,9 @@ use quorate_daemon::{
 use quorate_proto::config::v1::{
     AppendLogRequest, DeleteRequest, Entry, FileVersion, GetGeneratedRequest, GetRequest, GetStatusRequest,
     GetStatusResponse, GetVersionRequest, Guest, ListGuestsRequest, ListRequest, ListVersionsRequest,
-    MkdirRequest, PutRequest, TransactRequest, TransactResponse, config_service_client::ConfigServiceClient,
-    get_status_response::State, history_service_client::HistoryServiceClient,
+    MkdirRequest, PutRequest, TouchAsLearnerRequest, TransactRequest, TransactResponse,
+    config_service_client::ConfigServiceClient, get_status_response::State,
+    history_service_client::HistoryServiceClient, replication_service_client::ReplicationServiceClient,
     status_service_client::StatusServiceClient,
 };
 use tonic::{Request, Response, Status};
@@ -128,6 +129,10 @@ impl ConfigStore {
         StatusServiceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_MAX)
     }
 
+    pub(crate) fn replication_client(&self) -> ReplicationServiceClient<DaemonChannel> {
+        ReplicationServiceClient::new(self.channel.clone())
+    }
+
     /// The generated client of `HistoryService`.
     #[must_use]
     pub fn history_client(&self) -> HistoryServiceClient<DaemonChannel> {
@@ -214,6 +219,13 @@ impl ConfigStore {
             sync_timeout_ms: sync_timeout.as_millis().try_into().unwrap_or(u32::MAX),
         };
         self.required(calls::transact(self, deadline(request, self.timeouts.write)).await)
+    }
+
+    /// Sets a file's modification time while the replica is a learner, and returns the file's content at that point. `None` if no
+    /// other member has confirmed it, and at once if the replica is not a learner.
+    pub async fn touch_as_learner(&self, path: &str) -> Result<Option<Bytes>, Error> {
+        let request = deadline(TouchAsLearnerRequest { path: path.to_owned() }, self.timeouts.write);
+        Ok(self.required(calls::touch_as_learner(self, request).await)?.content)
     }
 
     /// Creates a directory and its missing parents, like `mkdir -p`.

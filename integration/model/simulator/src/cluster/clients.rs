@@ -79,6 +79,28 @@ impl Cluster {
         }
     }
 
+    /// Touches a file if the node's replica is a learner. `id` must be unique in the run.
+    pub(crate) fn touch(
+        &mut self,
+        node: NodeId,
+        id: u64,
+        path: config_store_core::ConfigPath,
+        timeout: Duration,
+    ) -> Ticket {
+        self.input(node, Daemon::Config, DaemonInput::Touch { id, path, timeout });
+        Ticket { node, life: self.process(node, Daemon::Config).life(), id }
+    }
+
+    /// Takes the result of a touch, once there is one.
+    pub(crate) fn take_touched(&mut self, ticket: Ticket) -> Option<Option<bytes::Bytes>> {
+        let process = self.process_mut(ticket.node, Daemon::Config);
+        let is_same_process = process.life() == ticket.life;
+        match process.core_mut() {
+            Some(Core::Config(daemon)) if is_same_process => daemon.take_touched(ticket.id),
+            _ => Some(None),
+        }
+    }
+
     /// Passes a request about a process group to membershipd.
     pub(crate) fn group_request(&mut self, node: NodeId, input: Input) {
         self.input(node, Daemon::Membership, DaemonInput::Group(Box::new(input)));

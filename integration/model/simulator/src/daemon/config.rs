@@ -61,6 +61,8 @@ pub struct ConfigDaemon {
     view: Option<Tree>,
     /// Replies that other daemons have not taken yet.
     replies: BTreeMap<u64, Reply>,
+    /// The same for touches.
+    touched: BTreeMap<u64, Option<Bytes>>,
     next_handle: u64,
     position: Position,
     mutation: Option<Mutation>,
@@ -102,6 +104,7 @@ impl ConfigDaemon {
             waiting: BTreeMap::new(),
             view: None,
             replies: BTreeMap::new(),
+            touched: BTreeMap::new(),
             next_handle: 1,
             mutation,
             rng,
@@ -153,6 +156,10 @@ impl ConfigDaemon {
             DaemonInput::Act(action) => self.act(now, action),
             DaemonInput::Client { id, operation, timeout, sync_timeout } => {
                 self.submit(now, id, operation, timeout, sync_timeout)
+            }
+            DaemonInput::Touch { id, path, timeout } => {
+                let (handle, id, deadline) = (id, request_id(3, id), now + timeout);
+                self.input(now, Input::Touch { handle, id, path, mtime: 0, deadline });
             }
             _ => {}
         }
@@ -214,6 +221,10 @@ impl ConfigDaemon {
 
     pub(crate) fn take_reply(&mut self, id: u64) -> Option<Reply> {
         self.replies.remove(&id)
+    }
+
+    pub(crate) fn take_touched(&mut self, id: u64) -> Option<Option<Bytes>> {
+        self.touched.remove(&id)
     }
 
     fn submit(
@@ -411,6 +422,7 @@ impl ConfigDaemon {
                 self.effects.push_back(Effect::Write(DiskWrite::Store(batch, position)));
             }
             Output::Reply { handle, reply } => self.reply(handle, reply),
+            Output::Touched { handle, content } => _ = self.touched.insert(handle, content),
             Output::StateChanged { from, to, reason } => {
                 let note = format!("replica {from:?} -> {to:?} ({reason:?})");
                 self.effects.push_back(Effect::Critical(note));

@@ -116,6 +116,15 @@ pub enum DaemonInput {
         /// How long the operation waits unsent while the replicas synchronize.
         sync_timeout: Option<Duration>,
     },
+    /// configd: had touches a file while the replica is a learner.
+    Touch {
+        /// Unique in the run.
+        id: u64,
+        /// The file.
+        path: config_store_core::ConfigPath,
+        /// How long the caller waits.
+        timeout: Duration,
+    },
     /// membershipd: a request of clusterd to its process group.
     Group(Box<stack::Input>),
     /// quorumd: the configuration was read again.

@@ -3,7 +3,10 @@
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
+    future::poll_fn,
+    pin::pin,
     rc::Rc,
+    task::Poll,
     time::Duration,
 };
 
@@ -15,7 +18,7 @@ use ha_core::{
     model::Inputs,
     mover::{self, Action, Enable, Mover, Unplaced},
     shutdown::{self, EVACUATION_TIMEOUT, Evacuation, NOTICE_TIMEOUT},
-    status::Mode,
+    status::{Mode, agent_path},
     times,
 };
 use placement_core::{NodeState, Planner};
@@ -190,6 +193,7 @@ impl Members {
 /// The result of a task that the agent's driver has started.
 enum Completion {
     Renewal(WriteResult),
+    Touch(String),
     Leases(Option<BTreeSet<Sid>>),
     Command(Output, Result),
 }
@@ -228,6 +232,7 @@ async fn run_agent(node: Node) {
             let Some(Ok(completion)) = task.take() else { return true };
             match completion {
                 Completion::Renewal(result) => outputs.extend(agent.handle_write_result(result)),
+                Completion::Touch(text) => outputs.extend(agent.handle_touch(&text)),
                 Completion::Leases(held) => outputs.extend(agent.handle_leases(held)),
                 Completion::Command(output, result) => {
                     if let Output::Start(sid)
@@ -286,6 +291,9 @@ async fn run_agent(node: Node) {
         for output in outputs {
             match output {
                 Output::PublishLease(lease) => node.with(|world| publish_lease(world, node.index, lease)),
+                Output::Write(edit) => {
+                    pending.push(node.spawn(Program::Had, renew(node.clone(), edit, agent.may_touch())));
+                }
                 output => pending.push(node.spawn(Program::Had, execute(node.clone(), output))),
             }
         }
@@ -302,16 +310,37 @@ fn publish_lease(world: &mut World, node: usize, mut lease: LocalLease) {
     world.hosts[node].boot.lease = lease;
 }
 
-async fn execute(node: Node, output: Output) -> Completion {
-    if let Output::Write(edit) = output {
-        let (timeout, sync_timeout) = renewal_timeouts(&node);
-        match node.submit_within(timeout, sync_timeout, vec![store::operation(edit)]).await {
-            Some(Ok(applied)) => return Completion::Renewal(WriteResult::Acknowledged(applied.version)),
-            Some(Err(RequestError::DeadlineExceeded)) => {}
-            _ => node.sleep(RETRY_DELAY).await,
+async fn renew(node: Node, edit: Edit, may_touch: bool) -> Completion {
+    let (timeout, sync_timeout) = renewal_timeouts(&node);
+    let may_touch = may_touch && !node.with(|world| world.mutates(Mutation::NoTouch));
+    let mut write = pin!(node.submit_within(timeout, sync_timeout, vec![store::operation(edit)]));
+    let reply = loop {
+        let mut delay = pin!(node.sleep(times::TOUCH_DELAY));
+        let reply = poll_fn(|context| match write.as_mut().poll(context) {
+            Poll::Ready(reply) => Poll::Ready(Some(reply)),
+            Poll::Pending => delay.as_mut().poll(context).map(|()| None),
+        });
+        let reply = reply.await;
+        if may_touch
+            && !matches!(reply, Some(Some(Ok(_))))
+            && let Some(text) =
+                node.touch_as_learner(&agent_path(&node.name()), times::touch_timeout(lease(&node))).await
+        {
+            return Completion::Touch(text);
         }
-        return Completion::Renewal(WriteResult::Unknown);
+        if let Some(reply) = reply {
+            break reply;
+        }
+    };
+    match reply {
+        Some(Ok(applied)) => return Completion::Renewal(WriteResult::Acknowledged(applied.version)),
+        Some(Err(RequestError::DeadlineExceeded)) => {}
+        _ => node.sleep(RETRY_DELAY).await,
     }
+    Completion::Renewal(WriteResult::Unknown)
+}
+
+async fn execute(node: Node, output: Output) -> Completion {
     if let Output::ReadLeases(mut sids) = output {
         let mirror = node.mirror();
         let is_blind = node.with(|world| world.mutates(Mutation::ResumeBlindly));

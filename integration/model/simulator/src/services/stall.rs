@@ -1,7 +1,8 @@
-//! All disks stall for most of a lease, and are slow afterwards or stall again, as on overloaded hosts.
+//! Disks stall: all for most of a lease, as on overloaded hosts, or that of a learner for much longer.
 
 use std::time::Duration;
 
+use ha_core::Edit;
 use quorate_types::GuestKind::Vm;
 
 use super::{layout::Layout, task::Node, world::World};
@@ -44,6 +45,27 @@ pub fn run_twice(delay: Duration, stall: Duration, mutation: Option<Mutation>) -
         let before = node.with(expiry);
         node.within(SPAN, |world| (expiry(world) != before).then_some(())).await.expect("a renewal");
         node.with(|world| stall_disks(world, stall, write));
+    })
+}
+
+/// The last of three nodes loses its store `delay` into the story, and its new disk stalls, which keeps it a learner.
+#[must_use]
+pub fn run_learner(delay: Duration, stall: Duration, mutation: Option<Mutation>) -> Report {
+    play(3, mutation, async move |node: Node| {
+        // More than a learner fetches ahead of its disk.
+        for index in 0..36 {
+            let edit = Edit::Put { path: format!("large-{index}"), text: "x".repeat(500_000), expected: 0 };
+            node.transact(vec![edit]).await.expect("the store is writable");
+        }
+        node.sleep(delay).await;
+        node.with(|world| {
+            let id = world.hosts[2].id;
+            world.tally.faults += 1;
+            for fault in [Fault::WipeStore(id), Fault::HangDisk(id, stall), Fault::Start(id, Daemon::Config)]
+            {
+                world.cluster.fault(fault);
+            }
+        });
     })
 }
 

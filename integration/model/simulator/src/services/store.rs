@@ -175,6 +175,16 @@ impl Node {
         self.within(timeout, |world| world.cluster.take_reply(ticket)).await
     }
 
+    /// Touches a file if the replica is a learner, and returns its text if another member confirms that.
+    pub(super) async fn touch_as_learner(&self, file: &str, timeout: Duration) -> Option<String> {
+        let ticket = self.with(|world| {
+            let (node, id) = (world.hosts[self.index].id, world.next_id());
+            world.cluster.touch(node, id, path(file), timeout)
+        });
+        let content = self.within(timeout, |world| world.cluster.take_touched(ticket)).await??;
+        Some(String::from_utf8_lossy(&content).into_owned())
+    }
+
     /// Commits edits, and returns the new version of the tree. After an error they may have been committed nevertheless.
     pub(super) async fn transact(&self, edits: Vec<Edit>) -> Result<u64> {
         version(self.submit(edits.into_iter().map(operation).collect()).await)

@@ -74,10 +74,13 @@ impl Replica {
             Ok(_) => return self.cannot_read(now, from, "the origin differs from the sender"),
             Err(error) => return self.cannot_read(now, from, &error.to_string()),
         };
-        let epoch = self.active().epoch;
+        let (epoch, touched) = (self.active().epoch, self.path_to_confirm(&envelope));
         let (request, result) = (envelope.request, self.perform(now, epoch, envelope, &head));
         let (version, checksum) = (self.tree.version(), self.tree.checksum());
         let position = self.active().ledger.advance(version, checksum);
+        if touched.is_some() {
+            self.queue_confirmation(from, request, touched.filter(|_| result.is_ok()));
+        }
         if mine {
             self.requests.record(request, position, result);
         }
@@ -279,6 +282,7 @@ impl Replica {
             let is_held = |id: &RequestId| stored.is_some_and(|stored| is_user_write_after(log, id, stored));
             let replies = self.requests.commit(position, is_held);
             self.reply_all(replies);
+            self.send_confirmations(position);
         }
     }
 

@@ -13,7 +13,7 @@
 //! - Rounds: `round.rs`, `update.rs`, `phase.rs`; protocol levels: `levels.rs`.
 //! - Operations: `active.rs`; linearizable reads: `barriers.rs`; durability: `storing.rs`, `reports.rs`.
 //! - Electorates and the QDevice: `succession.rs`, `witness.rs`; the lineage: `reporting.rs`.
-//! - Slow members: `stragglers.rs`, `observer.rs`, `learner/`, `snapshots.rs`, `staging.rs`.
+//! - Slow members: `stragglers.rs`, `observer.rs`, `learner/`, `snapshots.rs`, `staging.rs`, `touch.rs`.
 //! - Members without a replica: `reduced.rs`; becoming one for a hung disk: `withdrawal.rs`.
 //! - Leaving a cluster: `separated.rs`.
 
@@ -36,6 +36,7 @@ mod staging;
 mod storing;
 mod stragglers;
 mod succession;
+mod touch;
 mod uncommitted;
 mod update;
 mod withdrawal;
@@ -60,6 +61,7 @@ use self::{
     reporting::{LocalEdit, Reported},
     staging::Staging,
     storing::InFlight,
+    touch::PendingTouches,
     uncommitted::Uncommitted,
     withdrawal::Withdrawal,
     witness::Tenure,
@@ -69,6 +71,7 @@ use crate::{
     batch::{BatchBuilder, BatchId, Meta, Space},
     electorate::Electorates,
     epoch::{Epoch, Epochs},
+    fetch::Confirmation,
     history::{History, HistoryLimits},
     io::{Input, Output, Reason, State},
     level::{Announcement, Level},
@@ -217,6 +220,7 @@ pub struct Replica {
     incompatible: BTreeMap<NodeId, u64>,
     requests: Requests,
     barriers: Barriers,
+    touches: PendingTouches,
     outbox: Outbox,
     builder: BatchBuilder,
     in_flight: Option<InFlight>,
@@ -293,6 +297,7 @@ impl Replica {
             incompatible: BTreeMap::new(),
             requests: Requests::default(),
             barriers: Barriers::default(),
+            touches: PendingTouches::default(),
             outbox: Outbox::new(settings.incarnation),
             builder,
             in_flight: None,
@@ -326,6 +331,9 @@ impl Replica {
             Input::Barrier { handle, id, deadline } => {
                 self.admit(handle, RequestKind::Barrier(id), deadline, None)
             }
+            Input::Touch { handle, id, path, mtime, deadline } => {
+                self.touch(handle, id, path, mtime, deadline)
+            }
             Input::Stored { batch } => self.stored(batch),
             Input::StoreFailed { batch } => self.store_failed(batch),
             Input::Fetched { transfer, response } => self.fetched_directly(now, transfer, response),
@@ -343,6 +351,7 @@ impl Replica {
             self.learn(now);
             self.update_withdrawal(now);
         }
+        self.expire_touches(now);
         self.report_in_order(now);
         self.time_disk(now);
     }
@@ -366,10 +375,18 @@ impl Replica {
         };
         let disk = [self.disk_deadline(), self.withdrawal_deadline()].into_iter().flatten().min();
         let unsent = self.requests.next_sync_deadline().filter(|_| self.state == State::Synchronising);
-        [start, round, disk, unsent, self.report_deadline(), self.requests.next_deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            start,
+            round,
+            disk,
+            unsent,
+            self.report_deadline(),
+            self.requests.next_deadline(),
+            self.touches.next_deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// The tree with all applied operations, including uncommitted ones.
@@ -517,7 +534,12 @@ impl Replica {
             }
             Message::SyncRequest => self.sync_request(now, from),
             Message::Fetch { to, request } => self.fetch_message(now, from, to, request),
-            Message::Fetched { to, response } if to == self.settings.node => self.fetched(now, response),
+            Message::Fetched { to, response } if to == self.settings.node => {
+                match Confirmation::decode(response.clone()) {
+                    Some(confirmation) => self.touch_confirmed(confirmation),
+                    None => self.fetched(now, response),
+                }
+            }
             Message::Fetched { .. } => {}
             Message::Operation { .. }
             | Message::Part { .. }

@@ -7,7 +7,7 @@ use quorate_types::{NodeId, RingId};
 
 use super::{
     Replica, learner::Learner, observer::Observer, reports::Reports, snapshots::Snapshot,
-    stragglers::StepTimer,
+    stragglers::StepTimer, touch::DueConfirmation,
 };
 use crate::{
     ack::Ledger,
@@ -46,7 +46,7 @@ pub(super) enum Phase {
     /// The losers catch up; every participant stores its promise.
     Update(Box<Update>),
     /// In sync.
-    Active(Active),
+    Active(Box<Active>),
     /// The group continues without this replica, which may be observing the others' round.
     Excluded(Option<Box<Observer>>),
     /// The others are in an epoch, and this replica is fetching a snapshot of it.
@@ -122,6 +122,8 @@ pub(super) struct Active {
     pub(super) is_late: bool,
     /// The snapshots that learners are fetching.
     pub(super) snapshots: BTreeMap<NodeId, Snapshot>,
+    /// The touches of learners that are not committed yet, by position.
+    pub(super) confirmations: VecDeque<DueConfirmation>,
 }
 
 /// The parts of one operation's content.

@@ -345,7 +345,7 @@ impl Replica {
         self.stats.epochs_begun += 1;
         self.reason = Reason::EpochBegan(epoch);
         let ledger = Ledger::starting_at(position, self.tree.version(), self.tree.checksum());
-        self.phase = Phase::Active(Active {
+        self.phase = Phase::Active(Box::new(Active {
             epoch,
             ledger: ledger.with_electorate(electorate),
             reports: Reports::default(),
@@ -353,7 +353,8 @@ impl Replica {
             sync_requested: false,
             is_late,
             snapshots: BTreeMap::new(),
-        });
+            confirmations: VecDeque::new(),
+        }));
         self.start_at = None;
         self.delivery = DeliveryTime::default();
         (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);

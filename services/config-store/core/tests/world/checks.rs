@@ -35,6 +35,8 @@ pub struct Checks {
     pub skip_invariants: bool,
     /// Set by tests that corrupt a replica deliberately: histories are not compared.
     pub skip_history_checks: bool,
+    /// The results of touches.
+    pub touched: BTreeMap<Handle, Option<bytes::Bytes>>,
     pub conflicts: usize,
     pub resets: usize,
     pub divergences: usize,
@@ -63,6 +65,9 @@ impl Checks {
             Output::WatchReset { version } => {
                 self.resets += 1;
                 self.watched.insert(id, *version);
+            }
+            Output::Touched { handle, content } => {
+                assert_eq!(self.touched.insert(*handle, content.clone()), None, "a second reply");
             }
             Output::Committed(steps) => self.committed(id, steps),
             Output::ConflictKept { .. } => self.conflicts += 1,

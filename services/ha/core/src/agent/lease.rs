@@ -11,6 +11,9 @@
 //! A lease of more than [`RESTART`], for a slow guest's shutdown, reaches the guards as an extension, which needs no agent. Those of
 //! release 0.2.0 treat it as stale, so they get it in steps, which need no quorum.
 //!
+//! While the local replica is a learner, it cannot write, and its files are stale or missing. A touch of the file then takes the
+//! place of a renewal: it restarts the managers' wait and changes nothing else, so it extends only the time of the local lease.
+//!
 //! A renewal that is sent after the expiry begins a new epoch. A takeover deletes the guest's lease, and none can follow the
 //! renewal within its lifetime. So the guests whose lease this node holds *after* the acknowledgement continue, and no others.
 
@@ -61,10 +64,14 @@ impl Agent {
             agent.state == AgentState::Fenced && version >= self.acknowledged
         });
         if is_fenced && !self.lease.left(now).is_zero() {
-            (self.lease.until, self.lease.extended_until) = (Moment::ZERO, Moment::ZERO);
-            self.last = None;
-            outputs.push(Output::PublishLease(self.lease.clone()));
+            outputs.push(self.end_lease());
         }
+    }
+
+    fn end_lease(&mut self) -> Output {
+        (self.lease.until, self.lease.extended_until) = (Moment::ZERO, Moment::ZERO);
+        self.last = None;
+        Output::PublishLease(self.lease.clone())
     }
 
     /// Passes the next step of an extension on to guards of release 0.2.0. An expired or fenced lease needs a new epoch instead.
@@ -193,6 +200,7 @@ impl Agent {
         }
         let path = status::agent_path(&self.name);
         let expected = files.version(&path).max(self.version);
+        self.listed.retain(|sid| expected == 0 || covered.contains(sid));
         let text = status::print(&peer::stamped(status.clone()));
         outputs.push(Output::Write(Edit::Put { path, text, expected }));
         let epoch = self.lease.epoch + u64::from(self.lease.left(now).is_zero());
@@ -246,6 +254,39 @@ impl Agent {
         }
         self.pending_renewal = Some(renewal);
         vec![Output::ReadLeases(self.processes.keys().chain(&self.lease.guarded).copied().collect())]
+    }
+
+    /// Whether a touch may take the place of the pending renewal. It cannot begin an epoch, which needs the guest leases.
+    #[must_use]
+    pub fn may_touch(&self) -> bool {
+        self.pending_renewal.as_ref().is_some_and(|renewal| renewal.epoch == self.lease.epoch)
+    }
+
+    /// Processes a committed touch of this node's file, in place of the result of the pending renewal. `text` is the file at the
+    /// touch. The touch has changed its version, so that renewal can no longer be applied.
+    #[must_use]
+    pub fn handle_touch(&mut self, text: &str) -> Vec<Output> {
+        let may_touch = self.may_touch();
+        let Some(renewal) = self.pending_renewal.take() else { return Vec::new() };
+        (self.version, self.last) = (0, None);
+        let Some(stored) = status::parse::<AgentStatus>(text).filter(|_| may_touch) else {
+            return Vec::new();
+        };
+        // A guest is missing if this node got it in a history that the others have discarded.
+        let is_listed = |sid: Sid| stored.guarded.contains(&sid) || stored.exempt.contains(&sid);
+        let lists_all = self.guards().filter(|sid| self.listed.contains(sid)).all(is_listed);
+        match stored.state {
+            AgentState::Fenced => vec![self.end_lease()],
+            AgentState::Active if lists_all => {
+                let lifetime =
+                    stored.lifetime().saturating_sub(self.fence_delay).min(renewal.lifetime).min(STEP);
+                self.lease.until = self.lease.until.max(renewal.sent + lifetime);
+                self.record_override();
+                self.trust_members(&renewal);
+                vec![Output::PublishLease(self.lease.clone())]
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Processes the result of [`Output::ReadLeases`]: the guests whose lease this node holds, or `None` if a read failed.
@@ -310,6 +351,19 @@ impl Agent {
         }
     }
 
+    /// Records that the ring's members have taken nothing over before the end of the extended lease.
+    fn trust_members(&mut self, renewal: &Renewal) {
+        // Without quorum, the members of the ring that acknowledged the renewal are not known yet.
+        if self.merge.quorum() != Quorum::None
+            && (!self.returned.waits() || self.returned.is_overdue(renewal.sent))
+        {
+            match renewal.status.state {
+                AgentState::Active => self.returned.trust(self.lease.until),
+                _ => self.returned.trust_idle(renewal.sent, self.lifetime),
+            }
+        }
+    }
+
     /// Publishes the lease of an acknowledged renewal. In a new epoch, only the guests in `held` continue.
     fn grant(&mut self, renewal: Renewal, held: &BTreeSet<Sid>) -> Vec<Output> {
         if renewal.epoch != self.lease.epoch {
@@ -322,16 +376,9 @@ impl Agent {
         self.lease.until = renewal.sent + renewal.lifetime.min(step);
         self.lease.extended_until =
             if renewal.lifetime > step { renewal.sent + renewal.lifetime } else { Moment::ZERO };
-        // Without quorum, the members of the ring that acknowledged the renewal are not known yet.
-        if self.merge.quorum() != Quorum::None
-            && (!self.returned.waits() || self.returned.is_overdue(renewal.sent))
-        {
-            match renewal.status.state {
-                AgentState::Active => self.returned.trust(self.lease.until),
-                _ => self.returned.trust_idle(renewal.sent, self.lifetime),
-            }
-        }
+        self.trust_members(&renewal);
         self.lease.guarded.clone_from(&renewal.covered);
+        self.listed.clone_from(&renewal.covered);
         self.lease.exempt.clone_from(&renewal.status.exempt);
         self.lease.revocable = self.is_revocable;
         (self.last, self.resume_at) = (Some(renewal), None);

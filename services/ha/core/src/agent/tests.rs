@@ -2,6 +2,7 @@
 
 mod long_lease;
 mod suspension;
+mod touch;
 mod two_node;
 
 use std::{collections::BTreeMap, time::Duration};

@@ -22,7 +22,7 @@ const SLOWDOWNS_PER_READMISSION: u32 = 3;
 pub enum Health {
     /// The agent renews its lease and accepts commands.
     Online,
-    /// The agent announced a restart or reboot; its guests are left alone.
+    /// The agent announced a restart or reboot, or only keeps its lease alive; its guests are left alone.
     Frozen,
     /// The config store only just became writable. No decision is made until the agent had time to renew.
     GracePeriod,
@@ -255,8 +255,10 @@ impl Manager {
         }
         match agent.mode {
             Mode::Restart => Health::Frozen,
-            _ if is_member && age < agent.lifetime() => Health::Online,
-            _ => Health::Unresponsive,
+            _ if !is_member || age >= agent.lifetime() => Health::Unresponsive,
+            // Its file is only touched, as by a learner, which sees no commands.
+            _ if seen.timestamp_age >= agent.lifetime() => Health::Frozen,
+            _ => Health::Online,
         }
     }
 }

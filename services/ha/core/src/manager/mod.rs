@@ -87,6 +87,10 @@ struct Observation {
     /// No write of the file has been observed, so a merge before this manager's start may have restored it.
     is_first: bool,
     readmission: Readmission,
+    /// The file's timestamp, which only the agent changes; 0 if it is unknown.
+    timestamp: u64,
+    /// How long before `since` that timestamp was first observed.
+    timestamp_age: Duration,
 }
 
 impl Observation {
@@ -97,6 +101,8 @@ impl Observation {
             split: Split::None,
             is_first: false,
             readmission: Readmission::new(Duration::ZERO),
+            timestamp: 0,
+            timestamp_age: Duration::ZERO,
         }
     }
 }
@@ -316,15 +322,21 @@ impl Manager {
         self.outage.observe(files);
         self.agents.retain(|node, _| files.get(&status::agent_path(node)).is_some());
         for node in files.agents() {
-            let version = files.version(&status::agent_path(node));
-            let seen = self.agents.entry(node.to_owned()).or_insert(Observation {
+            let path = status::agent_path(node);
+            let version = files.version(&path);
+            let new = || Observation { timestamp: files.timestamp(&path), ..Observation::new(version, now) };
+            let seen = self.agents.entry(node.to_owned()).or_insert_with(|| Observation {
                 is_first: true,
                 readmission: Readmission::new(self.recovery),
-                ..Observation::new(version, now)
+                ..new()
             });
             if seen.version != version {
-                let readmission = seen.readmission.after_write(self.recovery);
-                *seen = Observation { readmission, ..Observation::new(version, now) };
+                let mut next =
+                    Observation { readmission: seen.readmission.after_write(self.recovery), ..new() };
+                if next.timestamp == seen.timestamp && next.timestamp != 0 {
+                    next.timestamp_age = seen.timestamp_age + now.saturating_sub(seen.since);
+                }
+                *seen = next;
             }
             seen.readmission.update(self.recovery, cluster.quarantined.contains(node));
             let split = match seen.split.next(files, cluster, node) {

@@ -417,3 +417,21 @@ fn a_fence_stays_on_record_until_the_next_start_although_its_node_rejoins() {
         assert!(lab.files.manager().fenced.is_empty());
     }
 }
+
+#[test]
+fn a_node_whose_file_is_only_touched_keeps_its_guest_and_gets_no_commands() {
+    let mut lab = Lab::new("vm: 100\n");
+    lab.write("priv/lease/100", "node: hp2\nsince: 1\n");
+    let mut renew = |seconds: u32, timestamp: u64| {
+        for _ in 0..seconds {
+            lab.now += S;
+            lab.agents_renew();
+            lab.agent("hp2", |status| status.timestamp = timestamp);
+            lab.round();
+        }
+        lab.is()
+    };
+    assert_eq!(renew(10, 1), on(State::Started, "hp2"));
+    assert_eq!(renew(60, 1), on(State::Freeze, "hp2"));
+    assert_eq!(renew(1, 2), on(State::Started, "hp2"));
+}

@@ -29,8 +29,10 @@ use super::{
     adopt::{AdoptError, Goal},
     phase::{EpochStart, Parts, Phase},
     reports::Mark,
+    touch::Confirmers,
 };
 use crate::{
+    epoch::Epoch,
     fetch::{LogEnd, Query, Request, Response},
     io::{Output, Progress},
     level::Feature,
@@ -74,6 +76,7 @@ pub(super) struct Learner {
     reports: BTreeMap<NodeId, Mark>,
     download: Option<Download>,
     sources: Sources,
+    pub(super) confirmers: Confirmers,
     /// How many requests have timed out.
     timeouts: u32,
     failures: u32,
@@ -83,6 +86,15 @@ pub(super) struct Learner {
 impl Learner {
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.download.as_ref()?.deadline
+    }
+
+    pub(super) fn epoch(&self) -> Epoch {
+        self.start.epoch
+    }
+
+    /// Whether the epoch's history includes this replica's up to a version.
+    pub(super) fn continues(&self, version: u64) -> bool {
+        version <= self.common
     }
 
     fn backed_off(&self, timeout: Duration) -> Duration {
@@ -116,6 +128,7 @@ impl Learner {
     pub(super) fn record(&mut self, from: NodeId, message: Message) {
         let current = self.start.epoch;
         self.sources.message_from(from);
+        self.confirmers.message_from(from);
         let (head, content) = match message {
             Message::Operation { epoch, head, content } if epoch == current => (head, Some(content)),
             Message::OperationOfParts { epoch, request, parts, head } if epoch == current => {
@@ -166,7 +179,12 @@ impl Replica {
         let announced = self.members().iter().filter(|node| self.levels.announced.contains_key(node));
         let levels = start.participants.iter().chain(announced).map(|node| self.levels.supported_by(*node));
         let is_paced = levels.fold(self.settings.level, Ord::min) >= Feature::PacedTransfers.level();
+        let confirms = |node: &NodeId| {
+            self.levels.supported_by(*node).min(self.settings.level) >= Feature::LearnerTouches.level()
+        };
+        let confirmers = Confirmers(start.participants.iter().copied().filter(confirms).collect());
         self.phase = Phase::Learning(Box::new(Learner {
+            confirmers,
             is_paced,
             sources: Sources::new(&start.participants, self.settings.node),
             start,

@@ -6,7 +6,7 @@ use crate::message::PIECE_MAX;
 
 /// After this many failed point-to-point calls, the pieces come through the ring.
 const FAILURES_MAX: u32 = 2;
-/// The time on the ring before the first retry of such a call. It is that of an HA lease, which a hung retry must not use up.
+/// The time on the ring before the first retry of such a call. A retry that hangs costs only a small part of it.
 const RING_PERIOD: Duration = Duration::from_secs(10);
 
 /// The route of a learner's pieces in one epoch.
