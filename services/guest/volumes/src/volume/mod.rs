@@ -53,6 +53,8 @@ pub struct Volumes {
     /// Queues the choice of names for each guest.
     allocations: parking_lot::Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
     creations: Creations,
+    /// Each running [`reserve::watch`] holds a clone.
+    space_watches: Arc<()>,
     node: Node,
     /// Weak, as the guests own this.
     owners: Weak<dyn Owners>,
@@ -70,6 +72,7 @@ impl Volumes {
             journal: Journal::new(storages.node.clone(), state),
             allocations: Default::default(),
             creations: Creations::default(),
+            space_watches: Arc::default(),
             storages,
             owners,
             active: ActiveVolumes::default(),

@@ -3,7 +3,10 @@
 use std::{
     future::pending,
     io::{self, Write as _},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -21,7 +24,7 @@ const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 const ALLOWANCE_MAX_BYTES: u64 = 16 << 20;
 /// How far a writer's progress can be ahead of its writes: the buffers of qemu-img.
 const AHEAD_MAX_BYTES: u64 = 16 << 20;
-/// How far it can be behind them, on a loaded host that reads the reports late.
+/// How much a writer can write unnoticed, on a loaded host that reads its reports or measures late.
 const BEHIND_MAX_BYTES: u64 = 64 << 20;
 
 /// How closely a storage can be followed.
@@ -128,15 +131,20 @@ pub async fn watch(volumes: &Volumes, name: &str, progress: impl Fn() -> Progres
         true => Timing::LOCAL,
         false => Timing::POOL,
     };
-    let (mut limit, mut last) = (None, (Instant::now(), 0));
+    // Elsewhere, data that is written may still count as free.
+    let accounts_at_once = entry.kind == "dir" && !entry.is_shared();
+    let (mut limit, mut last, watches) = (None, (Instant::now(), 0), volumes.space_watches.clone());
     loop {
         let ended = volumes.creations.ended.load(Ordering::SeqCst);
         // A guest may start at any time.
         let space = if applies(volumes, entry) { measure(&storage).await.ok() } else { None };
         let progress = progress();
         if let Some(space) = space {
+            let before = if accounts_at_once { progress } else { Progress::default() };
             let limit =
-                limit.get_or_insert_with(|| Limit::new(configured(entry), space, timing).after(progress));
+                limit.get_or_insert_with(|| Limit::new(configured(entry), space, timing).after(before));
+            // `volumes` and this watch hold two references.
+            limit.has_rivals = Arc::strong_count(&watches) > 2;
             let (then, ended_then) = std::mem::replace(&mut last, (Instant::now(), ended));
             if volumes.creations.begun.load(Ordering::SeqCst) == ended_then {
                 limit.observe(space.free_bytes, then.elapsed());
@@ -187,6 +195,8 @@ pub struct Limit {
     start: u64,
     /// The bytes that the writer had certainly processed by then.
     written_before: u64,
+    /// Other bulk writers run on this node, so space that the progress does not explain may be theirs.
+    has_rivals: bool,
     free: u64,
     /// The decline of `free` in about the last [`Timing::reaction`], as an exponentially decaying sum.
     recent: u64,
@@ -196,12 +206,21 @@ impl Limit {
     /// A limit for a writer that starts now.
     pub fn new(configured: Option<u64>, space: Space, timing: Timing) -> Self {
         let (default_max, free) = ((space.total_bytes / 10).min(DEFAULT_MAX_BYTES), space.free_bytes);
-        Self { configured, default_max, timing, start: free, written_before: 0, free, recent: 0 }
+        Self {
+            configured,
+            default_max,
+            timing,
+            start: free,
+            written_before: 0,
+            has_rivals: false,
+            free,
+            recent: 0,
+        }
     }
 
     /// The same limit for a writer that has made this progress already.
     fn after(self, progress: Progress) -> Self {
-        Self { written_before: progress.done.saturating_sub(AHEAD_MAX_BYTES), ..self }
+        Self { written_before: progress.done.saturating_sub(AHEAD_MAX_BYTES).min(BEHIND_MAX_BYTES), ..self }
     }
 
     /// Takes a measurement, `elapsed` after the previous one.
@@ -243,7 +262,7 @@ impl Limit {
         }
         // qemu-img reports its progress in steps of 1%.
         let used = self.start.saturating_sub(self.free) + self.written_before;
-        let unreported = total / 64 + self.recent.min(BEHIND_MAX_BYTES);
+        let unreported = total / 64 + if self.has_rivals { 0 } else { self.recent.min(BEHIND_MAX_BYTES) };
         let remaining = total.saturating_sub(used.clamp(done, done.saturating_add(unreported)));
         // Progress also runs ahead of the writes, so all that was left at the first measurement must have fitted, with its metadata.
         let left = total.saturating_sub(self.written_before);
@@ -324,6 +343,16 @@ mod tests {
             let progress = Progress { total: 128 << 20, done: written.saturating_sub(24) << 20 };
             assert!(!limit.is_reached(progress, 0), "after {written} MiB");
         }
+    }
+
+    #[test]
+    fn two_fast_writers_that_fit_only_alone_are_stopped() {
+        let mut limit = Limit { has_rivals: true, ..limit(None, 150) };
+        let is_stopped = |written: u64| {
+            limit.observe((150 - 2 * written) << 20, Duration::from_millis(20));
+            limit.is_reached(Progress { total: 100 << 20, done: written << 20 }, 0)
+        };
+        assert!((4..=60).step_by(4).any(is_stopped));
     }
 
     #[test]
