@@ -258,9 +258,12 @@ impl Driver {
             let cluster = self.inputs.clusters.borrow_and_update();
             self.agent.set_peer(cluster.peer(&self.inputs.name));
             self.agent.set_waits_for_all(cluster.absent == Absent::QuorateUntilReboot);
+            // A wiped store lacks `datacenter.cfg`.
+            let previous =
+                cluster.configured_lease(self.inventory.datacenter()).filter(|_| snapshot.files.is_empty());
             let has_lease = !self.agent.lease().left(since_boot()).is_zero();
             (
-                cluster.configured_lease(snapshot.inventory.datacenter()),
+                cluster.configured_lease(snapshot.inventory.datacenter()).max(previous),
                 self.voters.quorum(&cluster, has_lease),
                 cluster.unsynced_members(&self.inputs.name),
                 snapshot.inventory.in_cluster(cluster.replication),

@@ -219,7 +219,8 @@ impl Mirror {
     }
 
     fn note_change(&mut self, path: String, exists: bool, is_routine: bool) {
-        self.needs_listing |= path == HA_RESOURCES;
+        // A wiped store may have been listed since the watch's last event.
+        self.needs_listing |= path == HA_RESOURCES || (self.files.is_empty() && self.is_needed(&path));
         if self.is_needed(&path) || Inventory::wants(&path) {
             self.changed.insert(path, exists);
             self.is_urgent |= !is_routine;

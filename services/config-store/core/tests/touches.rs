@@ -16,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 
 fn touch(world: &mut World, id: u32, path: &str) -> Handle {
     let handle = world.checks.touched.len() as u64;
-    let (request, deadline) = (RequestId([200 + handle as u8; 16]), world.now + TIMEOUT);
+    let (request, deadline) =
+        (RequestId((u128::MAX - u128::from(handle)).to_le_bytes()), world.now + TIMEOUT);
     world.input(
         node(id),
         Input::Touch { handle, id: request, path: path.parse().unwrap(), mtime: 7, deadline },
@@ -144,4 +145,30 @@ fn a_stale_learner_may_touch_unless_its_committed_writes_are_discarded() {
         world.run_until("a learner", 5, |world| world.replica(node(3)).catch_up_progress().is_some());
         assert_eq!(touched(&mut world, 3, "status").is_none(), has_forked);
     }
+}
+
+#[test]
+fn a_learner_that_cannot_catch_up_touches_until_it_requests_a_round() {
+    let mut world = synced(3);
+    world.kill_process(node(1));
+    world.machines.get_mut(&node(1)).unwrap().level = Level::new(2);
+    world.start_process(node(1));
+    world.run_until("all in sync", 5, World::all_synced);
+    write_files(&mut world, 2, 1);
+    world.calls = Calls::Held;
+    wipe(&mut world, 3);
+    let epoch = world.replica(node(2)).epoch();
+    // All direct calls hang, and the ring is too slow to carry the pieces of level 2.
+    let started = world.now;
+    while world.replica(node(2)).epoch() == epoch {
+        assert!(world.now - started < Duration::from_secs(200), "it requests no round");
+        assert!(touched(&mut world, 3, "f1").is_some(), "after {:?}", world.now - started);
+        world.pass(Duration::from_secs(1));
+        if !world.machines[&node(3)].outgoing.is_empty() {
+            world.drain_alone(node(3));
+            world.pass(Duration::from_millis(100));
+        }
+        world.drain();
+    }
+    finish(&mut world);
 }

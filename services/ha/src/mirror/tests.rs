@@ -173,3 +173,13 @@ async fn a_merge_replaces_a_guest_lease_that_has_the_same_version() {
         assert_eq!(mirror.files.lease_holder("100".parse().unwrap()), Some(holder));
     }
 }
+
+#[tokio::test]
+async fn an_empty_mirror_lists_the_store_at_the_next_renewal() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut mirror = Mirror::new("hp2".to_owned(), Store::new(&Root::new(directory.path())), outputs());
+    mirror.note_change(CONFIG.to_owned(), true, false);
+    assert!(!mirror.needs_listing);
+    mirror.note_change(AGENT.to_owned(), true, false);
+    assert!(mirror.needs_listing);
+}

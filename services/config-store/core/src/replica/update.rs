@@ -277,7 +277,7 @@ impl Replica {
         self.request_index(all);
     }
 
-    pub(super) fn cannot_catch_up(&mut self, now: Instant, problem: &str) {
+    fn cannot_catch_up(&mut self, now: Instant, problem: &str) {
         tracing::error!(node = %self.settings.node, problem, "cannot catch up");
         self.enter(Phase::Excluded(None), Reason::CannotRead);
         self.arm(now, self.settings.rejoin_delay);

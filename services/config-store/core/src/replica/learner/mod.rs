@@ -34,7 +34,7 @@ use super::{
 use crate::{
     epoch::Epoch,
     fetch::{LogEnd, Query, Request, Response},
-    io::{Output, Progress},
+    io::{Output, Progress, Reason},
     level::Feature,
     message::Message,
     transfer::bucket_sums,
@@ -81,11 +81,13 @@ pub(super) struct Learner {
     timeouts: u32,
     failures: u32,
     route: Route,
+    /// When it requests a round, because it cannot catch up.
+    leaves_at: Option<Instant>,
 }
 
 impl Learner {
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.download.as_ref()?.deadline
+        self.leaves_at.or_else(|| self.download.as_ref()?.deadline)
     }
 
     pub(super) fn epoch(&self) -> Epoch {
@@ -197,6 +199,7 @@ impl Replica {
             timeouts: 0,
             failures: 0,
             route: Route::default(),
+            leaves_at: None,
         }));
     }
 
@@ -205,10 +208,22 @@ impl Replica {
         if let Phase::Learning(learner) = &mut self.phase
             && learner.deadline().is_some_and(|deadline| deadline <= now)
         {
-            learner.timed_out();
-            self.download_failed(now, "the source did not respond");
+            if learner.leaves_at.is_none() {
+                learner.timed_out();
+                self.download_failed(now, "the source did not respond");
+            } else if self.in_flight.is_some() {
+                // It would only stall the round.
+                learner.leaves_at = Some(now + self.settings.step);
+            } else {
+                self.enter(Phase::Excluded(None), Reason::CannotRead);
+                self.start_at = Some(now);
+                self.act_on_timer(now);
+            }
         }
         let Phase::Learning(learner) = &mut self.phase else { return };
+        if learner.leaves_at.is_some() {
+            return;
+        }
         let timeout = learner.backed_off(if learner.is_paced { PIECE_TIMEOUT } else { UNPACED_TIMEOUT });
         let Some(download) = &mut learner.download else { return self.open_download(now) };
         if download.deadline.is_some() || !self.staging.has_room() {
@@ -326,7 +341,15 @@ impl Replica {
         learner.sources.failed();
         tracing::warn!(node = %self.settings.node, source = %download.source, cause, next_is_direct = learner.route.is_direct(), "a snapshot transfer failed");
         if learner.failures >= FAILURES_MAX {
-            self.cannot_catch_up(now, "no member serves a snapshot");
+            self.give_up_learning(now, "no member serves a snapshot");
+        }
+    }
+
+    /// Schedules the request for a round. Until then the replica stays a learner, so that its node keeps its HA lease.
+    fn give_up_learning(&mut self, now: Instant, problem: &str) {
+        tracing::error!(node = %self.settings.node, problem, "cannot catch up");
+        if let Phase::Learning(learner) = &mut self.phase {
+            learner.leaves_at = Some(now + self.settings.rejoin_delay);
         }
     }
 
@@ -363,7 +386,7 @@ impl Replica {
         let Phase::Learning(learner) = &mut self.phase else { return };
         learner.diverged = true;
         if std::mem::replace(&mut learner.compares_all, true) {
-            self.cannot_catch_up(now, "a full snapshot failed too");
+            self.give_up_learning(now, "a full snapshot failed too");
         }
     }
 
