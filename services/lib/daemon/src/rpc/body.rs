@@ -12,10 +12,10 @@ use tonic::{Code, Status, body::Body};
 
 use super::{call::Call, oversize::shorten_status};
 
-/// A body that passes everything on and watches for the end of the call.
+/// A body that forwards all frames and detects the end of the call.
 ///
-/// The headers of a response say nothing about a stream that fails later: the status stands in the
-/// trailers. A body that is dropped before them was cancelled.
+/// A stream can fail after its response headers were sent, so the final status is in the
+/// trailers. If the body is dropped before they arrive, the call counts as cancelled.
 pub struct CallBody {
     inner: Body,
     call: Call,
@@ -44,7 +44,7 @@ impl http_body::Body for CallBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
         let this = &mut *self;
-        // To enter a span costs more than most messages of a stream do.
+        // Entering a span costs more than handling a typical stream message.
         let entered = crate::trace_context::is_traced().then(|| this.call.span().enter());
         let mut polled = ready!(Pin::new(&mut this.inner).poll_frame(cx));
         drop(entered);

@@ -1,4 +1,4 @@
-//! The life of one call: begins with its headers, ends with its status, is cancelled when dropped.
+//! The lifecycle of a call, from its headers to its final status. Dropping it earlier cancels it.
 
 use std::time::{Duration, Instant};
 
@@ -14,9 +14,9 @@ use crate::{status::code_name, trace_context::is_traced};
 /// Which end of the call this is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
-    /// This daemon serves it.
+    /// An incoming call.
     Server,
-    /// This daemon makes it.
+    /// An outgoing call.
     Client,
 }
 
@@ -35,13 +35,18 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// A served call; `span` is not yet entered.
-    pub(super) fn served(method: &'static str, span: Span, headers: &HeaderMap, metrics: RpcMetrics) -> Self {
+    /// Starts an incoming call; `span` is not yet entered.
+    pub(super) fn incoming(
+        method: &'static str,
+        span: Span,
+        headers: &HeaderMap,
+        metrics: RpcMetrics,
+    ) -> Self {
         Self::new(Side::Server, method, span, headers, Some(metrics))
     }
 
-    /// A call that this process makes.
-    pub(super) fn made(method: &'static str, span: Span, headers: &HeaderMap) -> Self {
+    /// Starts an outgoing call.
+    pub(super) fn outgoing(method: &'static str, span: Span, headers: &HeaderMap) -> Self {
         Self::new(Side::Client, method, span, headers, None)
     }
 
@@ -92,8 +97,8 @@ impl Call {
         }
     }
 
-    /// Whether a code marks the span as failed. To a server only what is its own fault. To a client not the routine
-    /// outcomes of a lookup, a compare-and-swap or a watch that it no longer needs: their code is only an attribute.
+    /// Whether a code marks the span as failed. On a server, only server errors do. On a client, all errors do except the routine
+    /// outcomes of a lookup, a compare-and-swap or a cancelled watch, whose code is only recorded as an attribute.
     ///
     /// Source: semantic conventions, grpc.md, "gRPC status".
     fn is_error(&self, code: Code) -> bool {
@@ -129,7 +134,7 @@ fn slack(timeout: Duration) -> Duration {
     (timeout / 4).clamp(Duration::from_millis(2), Duration::from_millis(250))
 }
 
-/// Reads a `grpc-timeout`: at most eight digits and a unit.
+/// Parses a `grpc-timeout`: at most eight digits and a unit.
 ///
 /// Source: gRPC over HTTP/2, "Timeout".
 fn parse_timeout(text: &str) -> Option<Duration> {
@@ -156,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_in_all_units() {
+    fn timeouts_are_parsed_in_all_units() {
         assert_eq!(parse_timeout("2S"), Some(Duration::from_secs(2)));
         assert_eq!(parse_timeout("150m"), Some(Duration::from_millis(150)));
         assert_eq!(parse_timeout("1H"), Some(Duration::from_secs(3600)));

@@ -1,4 +1,4 @@
-//! The layer around all calls that this process makes: CLIENT span, `traceparent`, status.
+//! Middleware for outgoing calls: CLIENT span, `traceparent`, status.
 
 use std::{
     fmt,
@@ -20,10 +20,10 @@ use crate::{
     trace_context::{self, BACKGROUND, TRACEPARENT},
 };
 
-/// Header that names the node for which a call to a gateway is.
+/// The header that names the target node of a call to a gateway.
 pub const NODE_HEADER: &str = "quorate-node";
 
-/// Wraps a channel, see the module.
+/// Adds tracing and status handling to a channel.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ClientLayer;
 
@@ -35,11 +35,11 @@ impl<S> Layer<S> for ClientLayer {
     }
 }
 
-/// A channel with [`ClientLayer`] around it; what the generated clients are made from.
+/// A channel wrapped in [`ClientLayer`], which the generated clients use as their transport.
 #[derive(Debug, Clone)]
 pub struct ClientService<S> {
     inner: S,
-    /// The node that all calls are for, if it is not the one that the channel goes to.
+    /// The target node of all calls, if it differs from the channel's peer.
     node: Option<HeaderValue>,
     error_hook: Option<ErrorHook>,
 }
@@ -60,7 +60,7 @@ impl<S> ClientService<S> {
         Self { error_hook: Some(ErrorHook(Arc::new(hook))), ..self }
     }
 
-    /// The same channel to a gateway, for calls that it passes on to another node of the cluster.
+    /// The same channel to a gateway, for calls that it forwards to another node of the cluster.
     #[must_use]
     pub fn at(self, node: &NodeName) -> Self {
         let node =
@@ -95,11 +95,11 @@ where
         if let Some(node) = &self.node {
             request.headers_mut().insert(NODE_HEADER, node.clone());
         }
-        let mut call = Call::made(method, span.clone(), request.headers());
-        let answer = span.in_scope(|| self.inner.call(request));
+        let mut call = Call::outgoing(method, span.clone(), request.headers());
+        let future = span.in_scope(|| self.inner.call(request));
         let hook = self.error_hook.clone();
-        let answer = async move {
-            match answer.await {
+        let future = async move {
+            match future.await {
                 Ok(response) => Ok(body::watch(call, response)),
                 Err(err) => {
                     let mut status = status_of(err.into());
@@ -111,7 +111,7 @@ where
                 }
             }
         };
-        Box::pin(answer.instrument(span))
+        Box::pin(future.instrument(span))
     }
 }
 
@@ -122,7 +122,7 @@ fn inject<B>(span: &Span, request: &mut Request<B>) {
 }
 
 /// The status of a call that got no response. An expired deadline is DEADLINE_EXCEEDED, as everywhere
-/// else in gRPC; tonic would say CANCELLED.
+/// else in gRPC; tonic would report CANCELLED.
 fn status_of(err: BoxError) -> Status {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(err.as_ref());
     while let Some(current) = cause {

@@ -34,21 +34,21 @@ const MESSAGE: u8 = 0;
 const FAILURE: u8 = 1;
 /// Ready messages are joined into one write, up to about this many bytes.
 const WRITE_MAX: usize = 64 * 1024;
-/// After this process was stopped, its timers expire before it sees what has arrived. So silence is confirmed this much later.
-const RECHECK: Duration = Duration::from_millis(50);
+/// After this process was stopped, its timers expire before it sees what has arrived. So a timeout is confirmed after this delay.
+const RECHECK_DELAY: Duration = Duration::from_millis(50);
 
 /// Splits a connection. The receiver fails once the peer has been silent for a second plus `timeout`.
 #[must_use]
 pub fn split<T>(stream: LocalStream, timeout: Duration) -> (Sender, Receiver<T>) {
     let ((read, write), (alive, receiver)) = (tokio::io::split(stream), oneshot::channel());
-    let silence_max = PING_INTERVAL + timeout;
+    let idle_timeout = PING_INTERVAL + timeout;
     let sender = Sender { stream: write, receiver };
     let receiver = Receiver {
         stream: read,
         input: Input::default(),
-        silence_max,
-        silence: Box::pin(sleep(silence_max)),
-        heard: Heard::Nothing,
+        idle_timeout,
+        idle_timer: Box::pin(sleep(idle_timeout)),
+        liveness: Liveness::Idle,
         _alive: alive,
         message: PhantomData,
     };
@@ -64,7 +64,7 @@ pub struct Sender {
 
 impl Sender {
     /// Sends `messages` until their end or their first error, or until the receiving half is dropped. It first sends a heartbeat,
-    /// so `messages` is never polled for a peer that has already gone.
+    /// so `messages` is never polled for a peer that has already disconnected.
     ///
     /// # Errors
     /// If the peer has closed the connection.
@@ -126,19 +126,19 @@ fn queue(output: &mut Output, message: &Result<impl Message, Status>) {
 pub struct Receiver<T> {
     stream: ReadHalf<LocalStream>,
     input: Input,
-    silence_max: Duration,
-    silence: Pin<Box<Sleep>>,
-    heard: Heard,
+    idle_timeout: Duration,
+    idle_timer: Pin<Box<Sleep>>,
+    liveness: Liveness,
     _alive: oneshot::Sender<()>,
     message: PhantomData<fn() -> T>,
 }
 
-/// What has arrived since the silence timer was set.
+/// The peer's activity since the idle timer was set.
 #[derive(Clone, Copy)]
-enum Heard {
-    Data,
-    Nothing,
-    /// The timer has expired once, and now runs for [`RECHECK`].
+enum Liveness {
+    Active,
+    Idle,
+    /// The timer has expired once, and now runs for [`RECHECK_DELAY`].
     Overdue,
 }
 
@@ -146,26 +146,26 @@ impl<T: Message + Default> Receiver<T> {
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         let buffered = self.input.buffered();
         while let Poll::Ready(frame) = self.input.poll_frame(&mut self.stream, context)? {
-            self.heard = Heard::Data;
+            self.liveness = Liveness::Active;
             if frame.len() > PREFIX {
                 return Poll::Ready(decode(frame));
             }
         }
         // A large frame can take several reads.
         if self.input.buffered() != buffered {
-            self.heard = Heard::Data;
+            self.liveness = Liveness::Active;
         }
         loop {
-            if !matches!(self.heard, Heard::Data) {
-                ready!(self.silence.as_mut().poll(context));
+            if !matches!(self.liveness, Liveness::Active) {
+                ready!(self.idle_timer.as_mut().poll(context));
             }
-            let (heard, wait) = match self.heard {
-                Heard::Data => (Heard::Nothing, self.silence_max),
-                Heard::Nothing => (Heard::Overdue, RECHECK),
-                Heard::Overdue => break,
+            let (liveness, wait) = match self.liveness {
+                Liveness::Active => (Liveness::Idle, self.idle_timeout),
+                Liveness::Idle => (Liveness::Overdue, RECHECK_DELAY),
+                Liveness::Overdue => break,
             };
-            self.heard = heard;
-            self.silence.as_mut().reset(Instant::now() + wait);
+            self.liveness = liveness;
+            self.idle_timer.as_mut().reset(Instant::now() + wait);
         }
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer does not respond")))
     }
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_idle_peer_is_kept_and_one_that_exits_is_noticed_at_once() {
+    async fn an_idle_peer_stays_connected_and_its_exit_is_detected_immediately() {
         let [(sender, other), (_sender, mut receiver)] = pair();
         let sending = tokio::spawn(sender.forward(pending::<Result<Bytes, Status>>()));
         assert!(timeout(TIMEOUT + 2 * PING_INTERVAL, receiver.next()).await.is_err());
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_receiver_that_was_busy_does_not_blame_its_peer() {
+    async fn a_receiver_that_was_not_polled_does_not_time_out() {
         let [(sender, _receiver), (_sender, mut receiver)] = pair();
         tokio::spawn(sender.forward(pending::<Result<Bytes, Status>>()));
 
@@ -261,11 +261,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_that_is_seen_just_after_the_timer_keeps_the_peer() {
+    async fn a_frame_just_after_the_timer_expires_prevents_the_timeout() {
         let [(sender, _receiver), (_sender, mut receiver)] = pair();
         // As in a process that continues after SIGSTOP.
-        receiver.silence.as_mut().reset(Instant::now());
-        receiver.silence.as_mut().await;
+        receiver.idle_timer.as_mut().reset(Instant::now());
+        receiver.idle_timer.as_mut().await;
         assert!(poll_fn(|context| Poll::Ready(receiver.poll_message(context))).await.is_pending());
 
         sender.forward(iter([Ok(Bytes::from_static(b"late"))])).await.unwrap();
@@ -274,18 +274,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_of_a_frame_keeps_the_peer() {
+    async fn a_partial_frame_prevents_the_timeout() {
         let [mut writer, reader] = sockets();
         let (_sender, mut receiver) = split::<Bytes>(reader, TIMEOUT);
-        receiver.silence.as_mut().reset(Instant::now());
+        receiver.idle_timer.as_mut().reset(Instant::now());
 
         writer.write_all(&[0, 0, 0, 9, MESSAGE]).await.unwrap();
 
-        assert!(timeout(10 * RECHECK, receiver.next()).await.is_err());
+        assert!(timeout(10 * RECHECK_DELAY, receiver.next()).await.is_err());
     }
 
     #[tokio::test]
-    async fn nothing_is_produced_for_a_peer_that_has_gone() {
+    async fn no_message_is_produced_for_a_disconnected_peer() {
         let [(sender, _receiver), gone] = pair();
         drop(gone);
         let messages = iter([()]).map(|()| -> Result<Bytes, Status> { panic!("a message was produced") });

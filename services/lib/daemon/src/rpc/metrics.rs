@@ -11,7 +11,7 @@ use tonic::Code;
 
 use crate::status::code_name;
 
-/// Bounds in seconds, as the semantic conventions want them.
+/// Bucket bounds in seconds, as recommended by the OpenTelemetry semantic conventions.
 const BOUNDS: [f64; 14] = [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0];
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -40,7 +40,7 @@ impl RpcMetrics {
         Self { duration }
     }
 
-    /// Counts a call that has ended.
+    /// Records a completed call.
     pub fn observe(&self, method: &'static str, code: Code, duration: Duration) {
         let labels = Labels { method, code: code_name(code) };
         self.duration.get_or_create(&labels).observe(duration.as_secs_f64());

@@ -1,7 +1,7 @@
 //! Per-call instrumentation: a span, a trace context and a duration.
 //!
-//! - `call.rs`: the life of one call, from its headers to the end of its last stream
-//! - `body.rs`: a response body that sees the status in the trailers
+//! - `call.rs`: the lifecycle of a call, from its headers to the end of its last stream
+//! - `body.rs`: a response body that reads the status from the trailers
 //! - `server.rs`, `client.rs`: the layers
 //! - `names.rs`: every name that dashboards and trace queries rely on
 //! - `oversize.rs`: size limits of metadata and error statuses

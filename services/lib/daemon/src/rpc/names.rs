@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, sync::LazyLock};
 
-/// Which RPC system: always `grpc`.
+/// The RPC system: always `grpc`.
 pub const SYSTEM: &str = "rpc.system.name";
 /// The full method: `package.Service/Method`.
 pub const METHOD: &str = "rpc.method";
@@ -13,7 +13,7 @@ pub const METHOD: &str = "rpc.method";
 pub const STATUS_CODE: &str = "rpc.response.status_code";
 /// Set when the call failed: the name of the status code.
 pub const ERROR_TYPE: &str = "error.type";
-/// The method of calls that no service of this project knows.
+/// The label for unknown methods.
 pub const OTHER: &str = "_OTHER";
 
 /// The methods of health and reflection, in the form of [`quorate_proto::METHODS`].
@@ -34,8 +34,8 @@ pub fn is_stream(path: &str) -> bool {
     path.strip_prefix('/').and_then(|method| METHODS.get(method)) == Some(&true)
 }
 
-/// The method that a request's path names, or [`OTHER`]: the number of labels stays bounded whatever
-/// clients ask for.
+/// The method that a request's path names, or [`OTHER`]: the number of labels stays bounded for any
+/// client request.
 #[must_use]
 pub fn method_of(path: &str) -> &'static str {
     METHODS.get_key_value(path.trim_start_matches('/')).map_or(OTHER, |(method, _)| method)

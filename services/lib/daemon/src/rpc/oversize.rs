@@ -1,4 +1,4 @@
-//! Size limits for what travels in HTTP/2 headers: request metadata and error statuses.
+//! Size limits of HTTP/2 headers: request metadata and error statuses.
 //!
 //! Error texts quote user input, and a status is sent as headers. A client treats oversized headers as a protocol error and may
 //! close its connection, so a status is shortened before it leaves the process.

@@ -1,4 +1,4 @@
-//! The layer around all served calls: span, parent from `traceparent`, duration, status and size limits.
+//! Middleware for incoming calls: span, parent from `traceparent`, duration, status and size limits.
 
 use std::{
     convert::Infallible,
@@ -16,14 +16,14 @@ use tracing::{Instrument as _, Span};
 use super::{body, call::Call, metrics::RpcMetrics, names, oversize};
 use crate::trace_context::{self, BACKGROUND, TRACEPARENT};
 
-/// Wraps a gRPC service, see the module.
+/// Adds tracing, metrics and size limits to a gRPC service.
 #[derive(Debug, Clone)]
 pub struct ServerLayer {
     metrics: RpcMetrics,
 }
 
 impl ServerLayer {
-    /// Counts into these metrics.
+    /// Creates a layer that records calls in `metrics`.
     #[must_use]
     pub fn new(metrics: RpcMetrics) -> Self {
         Self { metrics }
@@ -38,7 +38,7 @@ impl<S> Layer<S> for ServerLayer {
     }
 }
 
-/// A service with [`ServerLayer`] around it.
+/// A service wrapped in [`ServerLayer`].
 #[derive(Debug, Clone)]
 pub struct ServerService<S> {
     inner: S,
@@ -61,16 +61,16 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let method = names::method_of(request.uri().path());
         let span = span_of(method, &request);
-        let call = Call::served(method, span.clone(), request.headers(), self.metrics.clone());
+        let call = Call::incoming(method, span.clone(), request.headers(), self.metrics.clone());
         if let Err(status) = oversize::check_metadata(&request) {
             return Box::pin(std::future::ready(Ok(body::watch(call, status.into_http()))));
         }
-        let answer = span.in_scope(|| self.inner.call(request));
-        let answer = async move {
-            let response = answer.await?;
+        let future = span.in_scope(|| self.inner.call(request));
+        let future = async move {
+            let response = future.await?;
             Ok(body::watch(call, response.map(Body::new)))
         };
-        Box::pin(answer.instrument(span))
+        Box::pin(future.instrument(span))
     }
 }
 
@@ -80,7 +80,7 @@ fn span_of<B>(method: &'static str, request: &Request<B>) -> Span {
         trace_context::set_traced();
     }
     let span = tracing::info_span!(parent: None, "rpc", otel.name = method, otel.kind = "server");
-    // A load balancer's probes are no operations.
+    // Health checks without a parent, such as a load balancer's probes, count as background calls.
     if let Some(parent) = parent.or_else(|| method.starts_with("grpc.health.").then_some(BACKGROUND)) {
         trace_context::set_remote_parent(&span, parent);
     }

@@ -37,7 +37,7 @@ use crate::{
     trace_context,
 };
 
-/// Keeps the spans that ended.
+/// Collects finished spans.
 #[derive(Debug, Clone)]
 pub(crate) struct Recorder {
     spans: Arc<Mutex<Vec<SpanData>>>,
@@ -80,7 +80,7 @@ fn attribute(span: &SpanData, key: &str) -> Option<String> {
     span.attributes.iter().find(|kv| kv.key.as_str() == key).map(|kv| kv.value.to_string())
 }
 
-/// Answers `SetExpected` with the caller's trace, `Watch` with two states and a failure or without end.
+/// Responds to `SetExpected` with the caller's trace, `Watch` with two states and a failure or no end.
 struct Scripted {
     watch_fails: bool,
 }
@@ -194,7 +194,7 @@ const WATCH: &str = "quorate.quorum.v1.QuorumService/Watch";
 async fn a_unary_call_is_one_trace_over_both_sides_and_is_counted() {
     let fixture = Fixture::new(false);
 
-    let answer = fixture.client().get_status(quorum::GetStatusRequest {}).await.unwrap().into_inner();
+    let response = fixture.client().get_status(quorum::GetStatusRequest {}).await.unwrap().into_inner();
 
     let server = fixture.server_span().await;
     let client = fixture.recorder.of_kind(SpanKind::Client).unwrap();
@@ -206,19 +206,19 @@ async fn a_unary_call_is_one_trace_over_both_sides_and_is_counted() {
     assert_eq!(attribute(&server, names::STATUS_CODE).as_deref(), Some("OK"));
     assert_eq!(attribute(&server, names::ERROR_TYPE), None);
     assert!(fixture.count(STATUS, "OK"), "{}", fixture.daemon.metrics.encode());
-    let seen = answer.status.unwrap().reason;
+    let seen = response.status.unwrap().reason;
     let trace = server.span_context.trace_id().to_string();
     assert!(seen.contains(&trace), "the handler runs inside the trace: {seen}");
     assert!(seen.starts_with(&nix::unistd::getuid().to_string()), "{seen}");
 }
 
 #[tokio::test]
-async fn a_refused_call_is_an_error_to_the_client_only() {
+async fn a_rejected_call_marks_only_the_client_span_as_failed() {
     let fixture = Fixture::new(false);
 
-    let refused = fixture.client().set_expected(quorum::SetExpectedRequest::default()).await.unwrap_err();
+    let rejected = fixture.client().set_expected(quorum::SetExpectedRequest::default()).await.unwrap_err();
 
-    assert_eq!(refused.code(), Code::InvalidArgument);
+    assert_eq!(rejected.code(), Code::InvalidArgument);
     let server = fixture.server_span().await;
     let client = fixture.recorder.of_kind(SpanKind::Client).unwrap();
     assert_eq!(attribute(&server, names::STATUS_CODE).as_deref(), Some("INVALID_ARGUMENT"));
@@ -272,7 +272,7 @@ async fn a_call_that_outlives_its_deadline_ends_with_deadline_exceeded() {
 }
 
 #[tokio::test]
-async fn without_a_server_calls_fail_as_unavailable_and_recover_when_it_comes() {
+async fn calls_fail_as_unavailable_until_the_server_starts() {
     let dir = tempfile::tempdir().unwrap();
     let daemon = Daemon::new("quorumd", Root::new(dir.path()), NodeConfig::named("hp1".parse().unwrap()));
     let mut client = QuorumServiceClient::new(socket_channel(daemon.socket()));
@@ -293,7 +293,7 @@ async fn health_follows_the_services() {
     let service = "quorate.quorum.v1.QuorumService";
     let mut check = async |service: &str| {
         let request = HealthCheckRequest { service: service.to_owned() };
-        health.check(request).await.map(|answer| answer.into_inner().status())
+        health.check(request).await.map(|response| response.into_inner().status())
     };
 
     assert_eq!(check(service).await.unwrap(), ServingStatus::NotServing);
@@ -305,19 +305,19 @@ async fn health_follows_the_services() {
 }
 
 #[tokio::test]
-async fn reflection_lists_what_is_served_in_both_versions() {
+async fn both_reflection_versions_describe_the_served_services() {
     use tonic_reflection::pb::{v1, v1alpha};
     let fixture = Fixture::new(false);
 
-    let ask = v1::ServerReflectionRequest {
+    let request = v1::ServerReflectionRequest {
         message_request: Some(v1::server_reflection_request::MessageRequest::ListServices(String::new())),
         ..Default::default()
     };
     let mut client = v1::server_reflection_client::ServerReflectionClient::new(fixture.channel());
-    let answer = client.server_reflection_info(tokio_stream::once(ask)).await.unwrap();
-    let answer = answer.into_inner().message().await.unwrap().unwrap().message_response;
-    let Some(v1::server_reflection_response::MessageResponse::ListServicesResponse(list)) = answer else {
-        panic!("{answer:?}");
+    let response = client.server_reflection_info(tokio_stream::once(request)).await.unwrap();
+    let response = response.into_inner().message().await.unwrap().unwrap().message_response;
+    let Some(v1::server_reflection_response::MessageResponse::ListServicesResponse(list)) = response else {
+        panic!("{response:?}");
     };
     let mut names: Vec<_> = list.service.into_iter().map(|service| service.name).collect();
     names.sort();
@@ -327,17 +327,17 @@ async fn reflection_lists_what_is_served_in_both_versions() {
     );
 
     let symbol = "quorate.quorum.v1.QuorumService".to_owned();
-    let ask = v1alpha::ServerReflectionRequest {
+    let request = v1alpha::ServerReflectionRequest {
         message_request: Some(v1alpha::server_reflection_request::MessageRequest::FileContainingSymbol(
             symbol,
         )),
         ..Default::default()
     };
     let mut client = v1alpha::server_reflection_client::ServerReflectionClient::new(fixture.channel());
-    let answer = client.server_reflection_info(tokio_stream::once(ask)).await.unwrap();
-    let answer = answer.into_inner().message().await.unwrap().unwrap().message_response;
+    let response = client.server_reflection_info(tokio_stream::once(request)).await.unwrap();
+    let response = response.into_inner().message().await.unwrap().unwrap().message_response;
     assert!(matches!(
-        answer,
+        response,
         Some(v1alpha::server_reflection_response::MessageResponse::FileDescriptorResponse(_))
     ));
 }
@@ -350,13 +350,13 @@ async fn metrics_are_served_as_openmetrics_over_plain_http() {
 
     let mut stream = tokio::net::UnixStream::connect(&fixture.socket).await.unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
 
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    assert!(answer.contains("content-type: application/openmetrics-text; version=1.0.0"), "{answer}");
-    assert!(answer.contains("rpc_server_call_duration_seconds_bucket"), "{answer}");
-    assert!(answer.contains("# EOF"), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    assert!(response.contains("content-type: application/openmetrics-text; version=1.0.0"), "{response}");
+    assert!(response.contains("rpc_server_call_duration_seconds_bucket"), "{response}");
+    assert!(response.contains("# EOF"), "{response}");
 }
 
 #[tokio::test]

@@ -90,8 +90,8 @@ impl UnaryClient {
     /// Whether this is a unary call of a Quorate service. Health checks must probe the daemon's main socket.
     pub(crate) fn accepts(&self, request: &Request<Body>) -> bool {
         let path = request.uri().path();
-        let is_taken = self.calls == Calls::All || path.contains("/Get") || path.contains("/List");
-        is_taken
+        let is_eligible = self.calls == Calls::All || path.contains("/Get") || path.contains("/List");
+        is_eligible
             && request.method() == Method::POST
             && path.starts_with("/quorate.")
             && !names::is_stream(path)
@@ -179,7 +179,7 @@ async fn drive(mut framed: Framed, mut queue: mpsc::UnboundedReceiver<Outgoing>,
         // First, so that a failed write does not discard the last responses of a server that has stopped.
         while let Poll::Ready(frame) = framed.poll_receive(context)? {
             if let (Some(responder), Some(message)) = (pending.remove(&frame.id), frame.message) {
-                // The caller may just have given up.
+                // The caller may have just cancelled the call.
                 let _ = responder.send(message);
             }
         }

@@ -1,4 +1,4 @@
-//! The wire format, and calls over real sockets beside HTTP/2.
+//! The wire format, and calls over real sockets alongside HTTP/2.
 
 use std::time::Duration;
 
