@@ -149,7 +149,7 @@ fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Resu
         if token < params.token {
             settings.last_link_latency = knet.link(link, params.token_max()).ping_timeout;
         }
-        if config.members.len() > SMALL_RING_MAX { settings.with_half_the_pings() } else { settings }
+        if config.members.len() > SMALL_RING_MAX { settings.with_halved_ping_rate() } else { settings }
     };
     let links = knet::Config {
         link_mode: match knet.link_mode {
@@ -570,7 +570,7 @@ mod tests {
 
     #[test]
     fn above_eight_nodes_a_single_link_gets_half_the_pings() {
-        let calm = |nodes: u8| {
+        let interval_ms = |nodes: u8| {
             let member = |id: u8| MemberConfig {
                 node: NodeId::new(id.into()).expect("an id"),
                 name: format!("hp{id}"),
@@ -578,23 +578,30 @@ mod tests {
             };
             let config = RingConfig { members: (1..=nodes).map(member).collect(), ..single_node(Some(2000)) };
             let links = links_config(&config, &configured(""), Duration::from_millis(600)).expect("valid");
-            links.link(0).calm_interval.as_millis()
+            links.link(0).relaxed_ping_interval.as_millis()
         };
 
-        assert_eq!([calm(8), calm(9)], [250, 500]);
+        assert_eq!([interval_ms(8), interval_ms(9)], [250, 500]);
     }
 
     #[test]
     fn only_a_single_link_with_fast_timers_and_no_interval_of_its_own_is_pinged_less_often() {
-        let calm = |links, token, interface: &str| {
+        let interval_ms = |links, token, interface: &str| {
             let [configured_token, token] = [1125, token].map(Duration::from_millis);
             configured(interface)
                 .effective_link_settings(0, links, configured_token, token)
-                .calm_interval
+                .relaxed_ping_interval
                 .as_millis()
         };
 
-        assert_eq!(calm(1, 337, ""), 142);
-        assert_eq!([calm(2, 337, ""), calm(1, 1125, ""), calm(1, 337, "knet_ping_interval: 20")], [0; 3]);
+        assert_eq!(interval_ms(1, 337, ""), 142);
+        assert_eq!(
+            [
+                interval_ms(2, 337, ""),
+                interval_ms(1, 1125, ""),
+                interval_ms(1, 337, "knet_ping_interval: 20")
+            ],
+            [0; 3]
+        );
     }
 }

@@ -40,7 +40,7 @@ pub struct LinkSettings {
     pub last_link_latency: Duration,
     /// The ping interval while no pong is missing, if longer than `ping_interval`; after a missed pong, pings are
     /// sent every half `ping_interval`. For a link that remains a host's last one.
-    pub calm_interval: Duration,
+    pub relaxed_ping_interval: Duration,
     /// `knet_ping_precision`, default 2048: samples in the average latency.
     pub ping_precision: u32,
     /// `knet_pong_count`, default 2: good pongs before the one that brings the link up.
@@ -61,24 +61,27 @@ impl LinkSettings {
             ping_timeout: share(u64::from(pong_count)),
             last_link_timeout: Duration::ZERO,
             last_link_latency: Duration::ZERO,
-            calm_interval: Duration::ZERO,
+            relaxed_ping_interval: Duration::ZERO,
             ping_precision: 2048,
             pong_count,
         }
     }
 
     /// For a single link: early failure detection gains nothing, and every ping wakes two nodes. It is pinged so
-    /// rarely that it still outlasts a silence of 2.5 times `ping_timeout`: by default 25 % more than the token timeout.
+    /// rarely that it still survives an outage of 2.5 times `ping_timeout`: by default 25 % more than the token timeout.
     #[must_use]
     pub fn as_only_link(self) -> Self {
-        Self { calm_interval: self.last_link_timeout.saturating_sub(self.ping_timeout * 5 / 2), ..self }
+        Self {
+            relaxed_ping_interval: self.last_link_timeout.saturating_sub(self.ping_timeout * 5 / 2),
+            ..self
+        }
     }
 
-    /// Doubles `calm_interval`. The link outlasts the same silence, so its failure may be reported that much later.
+    /// Doubles `relaxed_ping_interval`. The link survives the same outage, so its failure may be reported that much later.
     #[must_use]
-    pub fn with_half_the_pings(self) -> Self {
-        let last_link_timeout = self.last_link_timeout + self.calm_interval;
-        Self { calm_interval: self.calm_interval * 2, last_link_timeout, ..self }
+    pub fn with_halved_ping_rate(self) -> Self {
+        let last_link_timeout = self.last_link_timeout + self.relaxed_ping_interval;
+        Self { relaxed_ping_interval: self.relaxed_ping_interval * 2, last_link_timeout, ..self }
     }
 }
 

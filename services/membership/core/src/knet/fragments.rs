@@ -78,7 +78,7 @@ struct Buffer {
 
 impl Reassembly {
     /// Adds a fragment whose number is not a duplicate in `window`.
-    pub(super) fn take(
+    pub(super) fn insert(
         &mut self,
         window: &mut Window,
         fragment: &Fragment<impl AsRef<[u8]>>,
@@ -100,7 +100,7 @@ impl Reassembly {
             FragmentOutcome::Buffered if buffer.missing == 0 => {
                 FragmentOutcome::Complete(self.buffers.swap_remove(index).finish())
             }
-            taken => taken,
+            outcome => outcome,
         }
     }
 

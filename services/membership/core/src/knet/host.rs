@@ -62,7 +62,7 @@ impl Host {
     }
 
     /// Resets duplicate detection and reassembly, after the host has restarted or become unreachable.
-    pub(super) fn forget_received(&mut self) {
+    pub(super) fn reset_receive_state(&mut self) {
         self.window = Window::default();
         self.reassembly.clear();
     }
@@ -91,7 +91,7 @@ mod tests {
             let settings = LinkSettings { priority, ..LinkSettings::default() };
             let mut link = Link::new(now, address(number), settings, MtuPolicy::Fixed(1500));
             for _ in 0..if priority > 0 { 3 } else { 2 } {
-                link.take_pong(now, Duration::from_millis(1));
+                link.handle_pong(now, Duration::from_millis(1));
             }
             host.links.insert(number, link);
         }

@@ -1,6 +1,6 @@
 //! One link to one host: ping/pong heartbeats, link state, and path MTU discovery.
 //!
-//! - a ping is sent every `ping_interval` in any state; but see `calm_interval`
+//! - a ping is sent every `ping_interval` in any state; but see `relaxed_ping_interval`
 //! - the pong after `pong_count` good ones brings the link up, if the average latency is below the
 //!   adjusted timeout
 //! - no pong for the adjusted timeout takes it down
@@ -98,7 +98,9 @@ impl Link {
     /// now.
     pub(super) fn set_settings(&mut self, now: Instant, settings: LinkSettings) {
         let was = self.settings;
-        if settings.ping_timeout < was.ping_timeout || settings.calm_interval < was.calm_interval {
+        if settings.ping_timeout < was.ping_timeout
+            || settings.relaxed_ping_interval < was.relaxed_ping_interval
+        {
             self.last_pong = self.last_pong.map(|_| now);
             self.next_ping = now;
         }
@@ -132,8 +134,8 @@ impl Link {
     /// The time without a pong after which the link goes down.
     #[must_use]
     pub(super) fn adjusted_timeout(&self, now: Instant) -> Duration {
-        let least = if self.is_last { self.settings.last_link_timeout } else { Duration::ZERO };
-        (self.settings.ping_timeout * self.backoff(now)).max(least) + 2 * self.stats.latency.average
+        let minimum = if self.is_last { self.settings.last_link_timeout } else { Duration::ZERO };
+        (self.settings.ping_timeout * self.backoff(now)).max(minimum) + 2 * self.stats.latency.average
     }
 
     fn backoff(&self, now: Instant) -> u32 {
@@ -156,57 +158,57 @@ impl Link {
 
     /// The time at which the link times out, or at which its backoff, and thus its timeout, changes.
     fn down_check(&self, now: Instant) -> Option<Instant> {
-        let silent = self.last_pong.filter(|_| self.up)? + self.adjusted_timeout(now);
+        let expiry = self.last_pong.filter(|_| self.up)? + self.adjusted_timeout(now);
         let backoff = self.backoff(now);
         let step = self.backoff_since + BACKOFF_STEP * (BACKOFF_MAX + 1 - backoff);
-        Some(if backoff > 1 { silent.min(step) } else { silent })
+        Some(if backoff > 1 { expiry.min(step) } else { expiry })
     }
 
     /// Returns whether a ping is due, and if so schedules the next one.
-    pub(super) fn take_ping_due(&mut self, now: Instant) -> bool {
+    pub(super) fn poll_ping(&mut self, now: Instant) -> bool {
         let is_due = self.next_ping <= now;
         if is_due {
             self.last_ping = now;
-            self.next_ping = now + self.settings.ping_interval / if self.is_calm() { 2 } else { 1 };
+            self.next_ping = now + self.settings.ping_interval / if self.is_relaxed() { 2 } else { 1 };
         }
         is_due
     }
 
-    /// Whether a ping is due after a whole `calm_interval`.
+    /// Whether a ping is due after a whole `relaxed_ping_interval`.
     #[must_use]
     pub(super) fn begins_round(&self, now: Instant) -> bool {
-        self.is_resting() && self.next_ping <= now
+        self.is_idle() && self.next_ping <= now
     }
 
-    /// Makes a ping due if half of `calm_interval` has passed. A repeated ping shifts a link's phase, and each phase costs its
+    /// Makes a ping due if half of `relaxed_ping_interval` has passed. A repeated ping shifts a link's phase, and each phase costs its
     /// own wake-ups.
     pub(super) fn join_round(&mut self, now: Instant) {
-        if self.is_resting() && self.last_ping + self.settings.calm_interval / 2 <= now {
+        if self.is_idle() && self.last_ping + self.settings.relaxed_ping_interval / 2 <= now {
             self.next_ping = now;
         }
     }
 
-    /// Whether the link uses `calm_interval` and has received a pong since its last ping.
-    fn is_resting(&self) -> bool {
-        self.is_calm() && self.next_ping == self.last_ping + self.settings.calm_interval
+    /// Whether the link uses `relaxed_ping_interval` and has received a pong since its last ping.
+    fn is_idle(&self) -> bool {
+        self.is_relaxed() && self.next_ping == self.last_ping + self.settings.relaxed_ping_interval
     }
 
-    fn is_calm(&self) -> bool {
-        self.up && self.is_last && self.settings.calm_interval > self.settings.ping_interval
+    fn is_relaxed(&self) -> bool {
+        self.up && self.is_last && self.settings.relaxed_ping_interval > self.settings.ping_interval
     }
 
     /// Marks the link as down if its pong timeout has expired, and returns whether it did.
-    pub(super) fn take_silence(&mut self, now: Instant) -> bool {
-        let is_silent =
+    pub(super) fn check_timeout(&mut self, now: Instant) -> bool {
+        let has_timed_out =
             self.last_pong.is_some_and(|pong| self.up && now >= pong + self.adjusted_timeout(now));
-        if is_silent {
+        if has_timed_out {
             self.up = false;
             self.pongs = 0;
             self.backoff_since = now;
             self.discovery = Discovery::Off;
             self.stats.down_count += 1;
         }
-        is_silent
+        has_timed_out
     }
 
     /// The maximum round-trip time of a valid pong. With fast timers, a congested link is dropped if there is another,
@@ -214,19 +216,19 @@ impl Link {
     /// which it comes up: the ring measures the delay, and decides whether the host remains a member.
     fn latency_max(&self) -> Duration {
         let LinkSettings { ping_timeout, last_link_timeout, last_link_latency, .. } = self.settings;
-        let most = ping_timeout.max(last_link_timeout);
+        let longest = ping_timeout.max(last_link_timeout);
         let has_fast_timers = ping_timeout < last_link_timeout;
         if !self.is_last {
-            most.min(ping_timeout + self.stats.latency.min)
+            longest.min(ping_timeout + self.stats.latency.min)
         } else if self.up && has_fast_timers {
-            2 * most.max(last_link_latency)
+            2 * longest.max(last_link_latency)
         } else {
-            most.max(last_link_latency)
+            longest.max(last_link_latency)
         }
     }
 
     /// Handles a pong. Returns `None` if it is too late to count, otherwise whether it brought the link up.
-    pub(super) fn take_pong(&mut self, now: Instant, latency: Duration) -> Option<bool> {
+    pub(super) fn handle_pong(&mut self, now: Instant, latency: Duration) -> Option<bool> {
         if latency > self.latency_max() {
             if self.stats.up_count == 0 {
                 // The status shows why the link does not come up.
@@ -236,9 +238,9 @@ impl Link {
         }
         self.stats.latency.add(latency, self.settings.ping_precision);
         self.last_pong = Some(now);
-        if self.is_calm() {
+        if self.is_relaxed() {
             // Measured from the ping, so that the pings to all hosts stay in phase.
-            self.next_ping = self.last_ping + self.settings.calm_interval;
+            self.next_ping = self.last_ping + self.settings.relaxed_ping_interval;
         }
         if self.up || self.stats.latency.average >= self.adjusted_timeout(now) {
             return Some(false);
@@ -311,7 +313,7 @@ impl Link {
     }
 
     /// Starts a discovery that is due, or continues one whose probe has timed out. Returns the size to probe.
-    pub(super) fn take_probe_due(&mut self, now: Instant) -> Option<u16> {
+    pub(super) fn poll_probe(&mut self, now: Instant) -> Option<u16> {
         let timeout = self.probe_timeout();
         match &mut self.discovery {
             Discovery::Waiting { until } if *until <= now => self.begin_discovery(now),
@@ -338,7 +340,7 @@ impl Link {
     ///
     /// # Errors
     /// `()` when the reply is to be dropped; nothing was changed.
-    pub(super) fn take_probe_reply(&mut self, now: Instant, size: u16) -> Result<Option<u16>, ()> {
+    pub(super) fn handle_probe_reply(&mut self, now: Instant, size: u16) -> Result<Option<u16>, ()> {
         match &mut self.discovery {
             Discovery::Probing { search, .. } if search.probing() == size => {
                 let step = search.probe_passed();
@@ -360,7 +362,11 @@ impl Link {
     }
 
     /// Handles a probe that the kernel has rejected. Returns the next size to probe.
-    pub(super) fn take_probe_rejected(&mut self, now: Instant, interface_mtu: Option<usize>) -> Option<u16> {
+    pub(super) fn handle_probe_rejected(
+        &mut self,
+        now: Instant,
+        interface_mtu: Option<usize>,
+    ) -> Option<u16> {
         let Discovery::Probing { search, .. } = &mut self.discovery else {
             return None;
         };
@@ -370,7 +376,7 @@ impl Link {
 
     /// Handles data that the kernel has rejected: falls back to the interface's MTU or the minimum, and restarts
     /// discovery. Returns the size to probe.
-    pub(super) fn take_data_rejected(&mut self, now: Instant, interface_mtu: Option<usize>) -> Option<u16> {
+    pub(super) fn handle_data_rejected(&mut self, now: Instant, interface_mtu: Option<usize>) -> Option<u16> {
         let floor = floor(&self.remote);
         let reported = interface_mtu.and_then(|mtu| u16::try_from(mtu).ok()).filter(|mtu| *mtu >= floor);
         self.mtu = reported.filter(|mtu| *mtu < self.mtu).unwrap_or(floor);

@@ -307,12 +307,12 @@ impl Links {
             host.mark_last_link();
             let Some(link) = host.links.get_mut(&number) else { continue };
             let before = (link.is_usable(), link.assumed_mtu());
-            let went_down = link.take_silence(now);
+            let went_down = link.check_timeout(now);
             if let Some(age) = recheck {
                 link.expire_mtu(now, age);
             }
-            let probe = link.take_probe_due(now);
-            let pings = link.take_ping_due(now);
+            let probe = link.poll_probe(now);
+            let pings = link.poll_ping(now);
             has_changed |= before != (link.is_usable(), link.assumed_mtu());
             if went_down {
                 self.link_changed(node, number, false);
@@ -343,10 +343,10 @@ impl Links {
         let remote = link.remote;
         let probe = link.probing().map(|size| mtu::packet_max(size, &remote, overhead));
         let next = if probe.is_some_and(|packet| mtu::sealed_length(packet, overhead) == length) {
-            link.take_probe_rejected(now, interface_mtu)
+            link.handle_probe_rejected(now, interface_mtu)
         } else {
             link.stats.tx_errors += 1;
-            link.take_data_rejected(now, interface_mtu)
+            link.handle_data_rejected(now, interface_mtu)
         };
         self.send_probe(node, number, next);
         self.deadline_moved = true;
@@ -365,7 +365,7 @@ impl Links {
             let reachable = host.links.values().any(Link::is_usable);
             if std::mem::replace(&mut host.reachable, reachable) != reachable {
                 if !reachable {
-                    host.forget_received();
+                    host.reset_receive_state();
                 }
                 tracing::info!(%node, reachable, "knet host");
                 self.outputs.push_back(Output::HostChanged { node, reachable });

@@ -109,7 +109,7 @@ impl Links {
             return Err(if expects_copies { Drop::Duplicate } else { Drop::Replayed });
         }
         if gap >= SEQUENCE_GAP_MAX {
-            host.forget_received();
+            host.reset_receive_state();
         }
         let (data, payload) = parse_data(header.node, packet).ok_or(Drop::BadCiphertext)?;
         self.handle_data(source, data, payload)
@@ -137,7 +137,7 @@ impl Links {
         } else {
             let DataHeader { seq, fragment: number, fragments: count, .. } = header;
             let fragment = Fragment { seq, number, count, piece: payload };
-            match host.reassembly.take(&mut host.window, &fragment) {
+            match host.reassembly.insert(&mut host.window, &fragment) {
                 FragmentOutcome::Buffered => return Ok(()),
                 FragmentOutcome::Complete(packet) => packet,
                 FragmentOutcome::Duplicate => return Err(Drop::DuplicateFragment),
@@ -167,7 +167,7 @@ impl Links {
         let link = host.links.get_mut(&ping.link).ok_or(Drop::WrongLink)?;
         link.stats.rx.ping.count(length);
         // A ping can be a replay. With AEAD, sessions and counters reveal restarts and gaps instead.
-        if !requires_aead && host.window.take_ping(ping.seq, ping.timed != 0) {
+        if !requires_aead && host.window.handle_ping(ping.seq, ping.timed != 0) {
             host.reassembly.clear();
         }
         let sent = self.send_control(source.node, ping.link, Body::Pong(ping));
@@ -190,7 +190,7 @@ impl Links {
         let link = host.links.get_mut(&pong.link).ok_or(Drop::WrongLink)?;
         link.stats.rx.pong.count(length);
         self.deadline_moved = true;
-        let came_up = link.take_pong(now, latency).ok_or(Drop::BadTime)?;
+        let came_up = link.handle_pong(now, latency).ok_or(Drop::BadTime)?;
         let probe = if came_up { link.begin_discovery(now) } else { None };
         self.negotiate(now, sent_at, source.node, offer);
         if came_up {
@@ -218,7 +218,7 @@ impl Links {
         }
         if host.aead.update(now, sent_at, id, offer) {
             tracing::info!(%node, supports_aead = offer.is_some(), "knet session");
-            host.forget_received();
+            host.reset_receive_state();
             self.routes.rebuild(self.config.config.link_mode, &self.hosts);
         }
     }
@@ -242,7 +242,7 @@ impl Links {
         self.count_rx(source.node, reply.link, length);
         let host = self.hosts.get_mut(&source.node).ok_or(Drop::NoSuchHost)?;
         let link = host.links.get_mut(&reply.link).ok_or(Drop::WrongLink)?;
-        let next = link.take_probe_reply(now, reply.size).map_err(|()| Drop::UnexpectedReply)?;
+        let next = link.handle_probe_reply(now, reply.size).map_err(|()| Drop::UnexpectedReply)?;
         self.deadline_moved = true;
         self.send_probe(source.node, reply.link, next);
         self.refresh();
@@ -287,7 +287,7 @@ fn check_data(header: &DataHeader) -> Result<(), Drop> {
     }
 }
 
-/// The field `target_nodeid` of a ring packet; `None` if it is none.
+/// The field `target_nodeid` of a ring packet; `None` for any other packet.
 fn target_of(packet: &[u8]) -> Option<u32> {
     let (magic, rest) = packet.split_first_chunk::<2>()?;
     let target = *rest.get(7..)?.first_chunk()?;

@@ -1,4 +1,4 @@
-//! Negotiation of AEAD sessions, which rides on knet's pings and pongs.
+//! Negotiation of AEAD sessions, piggybacked on knet's pings and pongs.
 //!
 //! A ping's timestamp, which every implementation echoes, contains a challenge. A peer that recognizes it appends an [`Offer`] to
 //! its pong. A link comes up only after pongs, so both ends know the format before they exchange data.

@@ -97,7 +97,7 @@ impl Window {
     ///
     /// Differs: the reference does not look at data, and misses a sender that restarts before
     /// its first data was followed by a ping.
-    pub(super) fn take_ping(&mut self, seq: u16, is_timed: bool) -> bool {
+    pub(super) fn handle_ping(&mut self, seq: u16, is_timed: bool) -> bool {
         let has_restarted = if is_timed {
             let is_new = self.timed.replace(seq) != Some(seq);
             seq == 0 && (is_new || self.highest.is_some())
@@ -202,12 +202,12 @@ mod tests {
     fn a_sender_restart_is_detected_by_its_pings() {
         // given a sender at 100 that was pinging
         let mut window = Window::default();
-        assert!(window.take_ping(0, true) && !window.take_ping(0, true));
+        assert!(window.handle_ping(0, true) && !window.handle_ping(0, true));
         assert!((1..=100).all(|seq| take(&mut window, seq)));
-        assert!(!window.take_ping(100, true));
+        assert!(!window.handle_ping(100, true));
         // when it restarts
-        assert!(window.take_ping(0, true));
-        assert!(!window.take_ping(0, true), "the same ping over another link");
+        assert!(window.handle_ping(0, true));
+        assert!(!window.handle_ping(0, true), "the same ping over another link");
         // then its low numbers are new
         assert!(take(&mut window, 1) && take(&mut window, 2));
     }
@@ -215,20 +215,20 @@ mod tests {
     #[test]
     fn a_sender_restart_right_after_its_first_data_is_detected() {
         let mut window = Window::default();
-        window.take_ping(0, true);
+        window.handle_ping(0, true);
         assert!(take(&mut window, 1));
-        assert!(window.take_ping(0, true) && !window.take_ping(0, true));
+        assert!(window.handle_ping(0, true) && !window.handle_ping(0, true));
         assert!(take(&mut window, 1));
     }
 
     #[test]
     fn a_forced_ping_without_data_in_between_resets_the_window() {
         let mut window = Window::default();
-        assert!(window.take_ping(8191, false), "no data yet");
+        assert!(window.handle_ping(8191, false), "no data yet");
         assert!(take(&mut window, 8192));
-        assert!(!window.take_ping(16_382, false), "data in between");
-        assert!(!window.take_ping(16_382, false), "the same over another link");
-        assert!(window.take_ping(24_573, false), "nothing in between");
+        assert!(!window.handle_ping(16_382, false), "data in between");
+        assert!(!window.handle_ping(16_382, false), "the same over another link");
+        assert!(window.handle_ping(24_573, false), "nothing in between");
     }
 
     #[test]

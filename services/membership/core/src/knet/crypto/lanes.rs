@@ -1,7 +1,7 @@
 //! CBC encryption of several packets at a time: one block of each goes through the cipher together.
 //!
 //! Each packet is its own chain, `C[i] = E(P[i] xor C[i - 1])` with its IV as `C[0]` (NIST SP 800-38A, 6.2), so the result is that
-//! of the `cbc` crate, which the tests hold it against.
+//! of the `cbc` crate, as the tests verify.
 
 use aes::{
     Block,
@@ -22,7 +22,7 @@ pub(super) fn encrypt<C: BlockEncrypt<BlockSize = U16>>(cipher: &C, packets: &mu
     for (lane, packet) in lanes.iter_mut().zip(packets) {
         *lane = packet.as_chunks_mut().0;
     }
-    // A lane without a block, at its end or for good, turns idly: that is cheaper than a call for fewer.
+    // Finished and unused lanes encrypt dummy blocks, which is cheaper than a call with fewer blocks.
     let mut chains = lanes.each_ref().map(|lane| Block::from(lane.first().copied().unwrap_or_default()));
     let longest = lanes.iter().map(|lane| lane.len()).max().unwrap_or(0);
     for at in 1..longest {

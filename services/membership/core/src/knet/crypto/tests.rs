@@ -60,7 +60,7 @@ fn cve_2026_15811_the_state_of_the_hmac_is_not_left_in_freed_memory() {
             .map(|(own, _)| own)
             .collect();
         assert!(!secrets.is_empty(), "{hash:?}: the state depends on the key");
-        // Allocated first, or it would take the place that is looked at.
+        // Allocated first, or it would reuse the memory under inspection.
         let mut after = black_box(vec![0_u8; before.len()]);
 
         drop(one);
@@ -141,7 +141,7 @@ fn new_settings_are_accepted_before_and_old_ones_after_the_switch() {
     a.load(&new).unwrap();
     b.load(&new).unwrap();
     a.switch().unwrap();
-    // then they understand each other
+    // then each accepts the other's packets
     assert!(passes(&mut a, &b) && passes(&mut b, &a));
     // and when all is done, the old one is rejected
     b.switch().unwrap();
@@ -221,7 +221,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn packets_that_are_sealed_side_by_side_are_those_that_are_sealed_one_by_one(
+    fn interleaved_sealing_matches_sequential_sealing(
         cipher in prop::sample::select(&CIPHERS[..]),
         packets in prop::collection::vec((any::<[u8; SALT]>(), prop::collection::vec(any::<u8>(), 0..100)), 0..20),
     ) {

@@ -15,7 +15,7 @@ fn cut(seq: u16, packet: &Bytes, size: usize) -> Vec<Fragment> {
     (1..=count).map(|number| Fragment { seq, number, count, piece: piece(usize::from(number) - 1) }).collect()
 }
 
-/// One receiver: what it delivered, by number.
+/// A receiver and the packets that it delivered, with their sequence numbers.
 #[derive(Default)]
 struct Receiver {
     window: Window,
@@ -24,16 +24,16 @@ struct Receiver {
 }
 
 impl Receiver {
-    fn take(&mut self, fragment: &Fragment) -> Option<FragmentOutcome> {
+    fn receive(&mut self, fragment: &Fragment) -> Option<FragmentOutcome> {
         if self.window.look_up(fragment.seq) == Seen::Duplicate {
             return None;
         }
-        let taken = self.reassembly.take(&mut self.window, fragment);
-        if let FragmentOutcome::Complete(packet) = &taken {
+        let outcome = self.reassembly.insert(&mut self.window, fragment);
+        if let FragmentOutcome::Complete(packet) = &outcome {
             self.window.set_delivered(fragment.seq);
             self.delivered.push((fragment.seq, packet.clone()));
         }
-        Some(taken)
+        Some(outcome)
     }
 }
 
@@ -53,7 +53,7 @@ fn the_last_piece_may_come_first() {
     let mut receiver = Receiver::default();
 
     for fragment in cut(9, &whole, 1446).iter().rev() {
-        receiver.take(fragment);
+        receiver.receive(fragment);
     }
     assert_eq!(receiver.delivered, [(9, whole)]);
 }
@@ -62,10 +62,10 @@ fn the_last_piece_may_come_first() {
 fn a_fragment_that_does_not_fit_the_others_is_rejected() {
     let mut receiver = Receiver::default();
     let fragment = |number, count, length| Fragment { seq: 5, number, count, piece: packet(length, 0) };
-    let mut take = |f: Fragment| receiver.take(&f).unwrap();
+    let mut receive = |f: Fragment| receiver.receive(&f).unwrap();
 
-    assert_eq!(take(fragment(1, 3, 100)), FragmentOutcome::Buffered);
-    assert_eq!(take(fragment(1, 3, 100)), FragmentOutcome::Duplicate);
+    assert_eq!(receive(fragment(1, 3, 100)), FragmentOutcome::Buffered);
+    assert_eq!(receive(fragment(1, 3, 100)), FragmentOutcome::Duplicate);
     for bad in [
         fragment(2, 4, 100),
         fragment(2, 3, 99),
@@ -75,10 +75,10 @@ fn a_fragment_that_does_not_fit_the_others_is_rejected() {
         fragment(2, 1, 100),
         fragment(2, 3, 0),
     ] {
-        assert_eq!(take(bad.clone()), FragmentOutcome::Bad, "{bad:?}");
+        assert_eq!(receive(bad.clone()), FragmentOutcome::Bad, "{bad:?}");
     }
-    assert_eq!(take(fragment(2, 3, 100)), FragmentOutcome::Buffered);
-    assert!(matches!(take(fragment(3, 3, 100)), FragmentOutcome::Complete(whole) if whole.len() == 300));
+    assert_eq!(receive(fragment(2, 3, 100)), FragmentOutcome::Buffered);
+    assert!(matches!(receive(fragment(3, 3, 100)), FragmentOutcome::Complete(whole) if whole.len() == 300));
 }
 
 #[test]
@@ -86,23 +86,23 @@ fn a_packet_beyond_the_limit_is_rejected_before_it_is_kept() {
     let mut receiver = Receiver::default();
     let huge = Fragment { seq: 1, number: 1, count: 255, piece: packet(60_000, 0) };
 
-    assert_eq!(receiver.take(&huge), Some(FragmentOutcome::Bad));
+    assert_eq!(receiver.receive(&huge), Some(FragmentOutcome::Bad));
     assert_eq!(receiver.reassembly.bytes(), 0);
 }
 
 #[test]
-fn late_fragments_of_a_packet_that_was_given_up_are_no_new_packet() {
+fn late_fragments_of_an_abandoned_packet_do_not_start_a_new_one() {
     // given a packet of which one fragment is missing, and 33 later ones
     let mut receiver = Receiver::default();
     let late = cut(1, &packet(2000, 1), 1000);
-    receiver.take(&late[0]);
+    receiver.receive(&late[0]);
     for seq in 2..=34 {
-        cut(seq, &packet(2000, seq.into()), 1000).iter().for_each(|f| drop(receiver.take(f)));
+        cut(seq, &packet(2000, seq.into()), 1000).iter().for_each(|f| drop(receiver.receive(f)));
     }
     // when the missing one arrives
-    let taken = receiver.take(&late[1]);
+    let outcome = receiver.receive(&late[1]);
     // then it is too late
-    assert_eq!(taken, Some(FragmentOutcome::Duplicate));
+    assert_eq!(outcome, Some(FragmentOutcome::Duplicate));
     assert_eq!((receiver.delivered.len(), receiver.reassembly.abandoned()), (33, 1));
 }
 
@@ -111,7 +111,7 @@ fn reassembly_memory_per_sender_is_bounded() {
     let mut receiver = Receiver::default();
     for seq in 1..=5000 {
         for number in [2, 1] {
-            receiver.take(&Fragment { seq, number, count: 255, piece: packet(257, 0) });
+            receiver.receive(&Fragment { seq, number, count: 255, piece: packet(257, 0) });
         }
         assert!(receiver.reassembly.bytes() <= BUFFERS * (PACKET_MAX + FRAGMENTS_MAX));
         assert!(receiver.reassembly.buffers.len() <= BUFFERS);
@@ -139,7 +139,7 @@ proptest! {
         });
         // when they arrive
         let mut receiver = Receiver::default();
-        fragments.iter().for_each(|fragment| drop(receiver.take(fragment)));
+        fragments.iter().for_each(|fragment| drop(receiver.receive(fragment)));
         // then each packet is there once and whole
         receiver.delivered.sort_by_key(|(seq, _)| *seq);
         let expected: Vec<(u16, Bytes)> =
@@ -149,14 +149,14 @@ proptest! {
     }
 
     #[test]
-    fn no_fragments_whatsoever_panic_or_grow_memory(
+    fn arbitrary_fragments_never_panic_or_exceed_the_memory_limit(
         fragments in prop::collection::vec((any::<u16>(), any::<u8>(), any::<u8>(), 0usize..2000), 1..200),
         narrow in any::<bool>(),
     ) {
         let mut receiver = Receiver::default();
         for (seq, number, count, length) in fragments {
             let (seq, number, count) = if narrow { (seq % 3, number % 4, count % 4) } else { (seq, number, count) };
-            receiver.take(&Fragment { seq, number, count, piece: packet(length, 0) });
+            receiver.receive(&Fragment { seq, number, count, piece: packet(length, 0) });
             prop_assert!(receiver.reassembly.bytes() <= BUFFERS * 2 * PACKET_MAX);
         }
     }

@@ -13,7 +13,7 @@ fn link(start: Instant) -> Link {
 fn up(start: Instant) -> Link {
     let mut link = link(start - Duration::from_secs(20));
     for _ in 0..3 {
-        link.take_pong(start, MS);
+        link.handle_pong(start, MS);
     }
     assert!(link.is_up());
     link
@@ -24,10 +24,10 @@ fn the_third_good_pong_brings_a_link_up() {
     let start = Instant::now();
     let mut link = link(start);
 
-    assert_eq!(link.take_pong(start, MS), Some(false));
-    assert_eq!(link.take_pong(start, MS), Some(false));
+    assert_eq!(link.handle_pong(start, MS), Some(false));
+    assert_eq!(link.handle_pong(start, MS), Some(false));
     assert!(!link.is_usable());
-    assert_eq!(link.take_pong(start, MS), Some(true));
+    assert_eq!(link.handle_pong(start, MS), Some(true));
     assert!(link.is_usable());
     assert_eq!(link.mtu(), Some(536));
 }
@@ -37,7 +37,7 @@ fn a_pong_that_is_too_late_does_not_count() {
     let start = Instant::now();
     let mut link = link(start);
     for _ in 0..9 {
-        assert_eq!(link.take_pong(start, 1501 * MS), None);
+        assert_eq!(link.handle_pong(start, 1501 * MS), None);
     }
     assert!(!link.is_up());
 }
@@ -47,9 +47,9 @@ fn pings_go_out_once_per_interval() {
     let start = Instant::now();
     let mut link = link(start);
 
-    assert!(link.take_ping_due(start));
-    assert!(!link.take_ping_due(start + 749 * MS));
-    assert!(link.take_ping_due(start + 750 * MS));
+    assert!(link.poll_ping(start));
+    assert!(!link.poll_ping(start + 749 * MS));
+    assert!(link.poll_ping(start + 750 * MS));
     assert_eq!(link.deadline(start + 750 * MS), start + 1500 * MS);
 }
 
@@ -58,25 +58,25 @@ fn silence_for_the_timeout_takes_an_old_link_down() {
     let start = Instant::now();
     let mut link = up(start);
 
-    assert!(!link.take_silence(start + 1501 * MS));
-    assert!(link.take_silence(start + 1502 * MS));
-    assert!(!link.is_up() && !link.take_silence(start + 9000 * MS));
+    assert!(!link.check_timeout(start + 1501 * MS));
+    assert!(link.check_timeout(start + 1502 * MS));
+    assert!(!link.is_up() && !link.check_timeout(start + 9000 * MS));
     assert_eq!((link.stats.up_count, link.stats.down_count), (1, 1));
     // and three pongs are needed again
-    let pongs = [0; 3].map(|_| link.take_pong(start + 2000 * MS, MS));
+    let pongs = [0; 3].map(|_| link.handle_pong(start + 2000 * MS, MS));
     assert_eq!(pongs, [Some(false), Some(false), Some(true)]);
 }
 
 #[test]
-fn shorter_timers_take_no_link_down_that_was_pinged_at_the_old_pace() {
+fn shorter_timers_do_not_take_down_a_link_pinged_at_the_old_interval() {
     let start = Instant::now();
     let mut link = up(start);
     let now = start + 700 * MS;
 
     link.set_settings(now, LinkSettings { ping_timeout: 300 * MS, ..LinkSettings::default() });
 
-    assert!(!link.take_silence(now) && link.take_ping_due(now));
-    assert!(link.take_silence(now + 303 * MS));
+    assert!(!link.check_timeout(now) && link.poll_ping(now));
+    assert!(link.check_timeout(now + 303 * MS));
 }
 
 /// With the timers that `pvecm create` gives three nodes.
@@ -95,9 +95,9 @@ fn only(start: Instant) -> Link {
 fn a_congested_link_counts_its_pongs_only_if_it_is_the_last_one() {
     let start = Instant::now();
     let mut link = only(start);
-    assert_eq!([link.take_pong(start, 400 * MS), link.take_pong(start, 1125 * MS)], [Some(false), None]);
+    assert_eq!([link.handle_pong(start, 400 * MS), link.handle_pong(start, 1125 * MS)], [Some(false), None]);
     link.is_last = false;
-    assert_eq!(link.take_pong(start, 400 * MS), None);
+    assert_eq!(link.handle_pong(start, 400 * MS), None);
 }
 
 #[test]
@@ -105,23 +105,23 @@ fn a_tolerated_round_trip_does_not_delay_the_detection_of_silence() {
     let start = Instant::now();
     let mut link = only(start);
     link.set_settings(start, LinkSettings { last_link_latency: 1825 * MS, ..fast() });
-    assert!(link.take_silence(start + 600 * MS));
+    assert!(link.check_timeout(start + 600 * MS));
     let later = start + 9000 * MS;
-    let pongs = [1826, 1825, 1825, 1825, 3650, 3651].map(|ms| link.take_pong(later, ms * MS));
+    let pongs = [1826, 1825, 1825, 1825, 3650, 3651].map(|ms| link.handle_pong(later, ms * MS));
     assert_eq!(pongs, [None, Some(false), Some(false), Some(true), Some(false), None]);
     link.is_last = false;
-    assert_eq!(link.take_pong(later, 600 * MS), None);
+    assert_eq!(link.handle_pong(later, 600 * MS), None);
 }
 
 #[test]
 fn the_last_link_stays_up_beyond_the_round_trip_at_which_it_comes_up() {
     let start = Instant::now();
     let mut link = only(start);
-    assert_eq!(link.take_pong(start + 500 * MS, 1124 * MS), Some(false));
-    assert!(!link.take_silence(start + 1000 * MS));
+    assert_eq!(link.handle_pong(start + 500 * MS, 1124 * MS), Some(false));
+    assert!(!link.check_timeout(start + 1000 * MS));
     let later = start + 9000 * MS;
-    assert!(link.take_silence(later));
-    assert_eq!([563, 562].map(|ms| link.take_pong(later, ms * MS)), [None, Some(false)]);
+    assert!(link.check_timeout(later));
+    assert_eq!([563, 562].map(|ms| link.handle_pong(later, ms * MS)), [None, Some(false)]);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn without_fast_timers_the_last_link_counts_no_pong_beyond_its_timeout() {
     let mut link = up(start);
     link.is_last = true;
     link.set_settings(start, LinkSettings { last_link_timeout: 1500 * MS, ..LinkSettings::default() });
-    assert_eq!([1500, 1501].map(|ms| link.take_pong(start, ms * MS)), [Some(false), None]);
+    assert_eq!([1500, 1501].map(|ms| link.handle_pong(start, ms * MS)), [Some(false), None]);
 }
 
 #[test]
@@ -138,8 +138,8 @@ fn a_long_spare_link_comes_up_under_the_fast_timers() {
     let start = Instant::now();
     let mut link = link(start);
     link.set_settings(start, fast());
-    let taken = [300 * MS; 4].map(|latency| link.take_pong(start, latency));
-    assert_eq!(taken, [None, Some(false), Some(false), Some(true)]);
+    let outcomes = [300 * MS; 4].map(|latency| link.handle_pong(start, latency));
+    assert_eq!(outcomes, [None, Some(false), Some(false), Some(true)]);
 }
 
 /// Advances time, with a pong for each ping that `gets_pong` accepts by its number and time. Returns the number of
@@ -148,12 +148,12 @@ fn pings(link: &mut Link, start: Instant, millis: u32, gets_pong: impl Fn(u32, u
     let mut pings = 0;
     for at in 0..millis {
         let now = start + at * MS;
-        if link.take_silence(now) {
+        if link.check_timeout(now) {
             return None;
         }
-        if link.take_ping_due(now) {
+        if link.poll_ping(now) {
             if gets_pong(pings, at) {
-                link.take_pong(now, Duration::ZERO);
+                link.handle_pong(now, Duration::ZERO);
             }
             pings += 1;
         }
@@ -175,14 +175,14 @@ fn the_only_link_is_pinged_seven_times_a_second_and_not_twelve() {
 fn only_a_responsive_link_begins_a_round_or_joins_one_in_the_second_half_of_its_interval() {
     let start = Instant::now();
     let mut link = only(start);
-    assert!(link.take_ping_due(start));
+    assert!(link.poll_ping(start));
     assert!(!link.begins_round(start + 200 * MS));
 
-    link.take_pong(start, MS);
+    link.handle_pong(start, MS);
     assert_eq!([140, 142].map(|ms| link.begins_round(start + ms * MS)), [false, true]);
     let joins = [70, 72].map(|ms| {
         link.join_round(start + ms * MS);
-        link.take_ping_due(start + ms * MS)
+        link.poll_ping(start + ms * MS)
     });
     assert_eq!(joins, [false, true]);
 }
@@ -201,11 +201,11 @@ fn the_only_link_outlasts_nine_lost_pings_and_any_silence_that_the_token_outlast
 }
 
 #[test]
-fn with_half_the_pings_the_only_link_outlasts_the_same_silence() {
+fn at_half_the_ping_rate_the_only_link_survives_the_same_outage() {
     let start = Instant::now();
     let run = |millis, silence: std::ops::Range<u32>| {
         let mut link = only(start);
-        link.set_settings(start, fast().as_only_link().with_half_the_pings());
+        link.set_settings(start, fast().as_only_link().with_halved_ping_rate());
         pings(&mut link, start, millis, |_, at| !silence.contains(&at))
     };
 
@@ -226,9 +226,9 @@ fn the_only_link_stays_up_for_24_hours_while_each_way_loses_one_packet_in_a_hund
     let start = Instant::now();
     let (mut link, mut now, mut rng) = (only(start), start, ChaCha8Rng::seed_from_u64(1));
     while now < start + Duration::from_hours(24) {
-        assert!(!link.take_silence(now), "after {:?}", now - start);
-        if link.take_ping_due(now) && rng.next_u32() % 100 >= 2 {
-            link.take_pong(now + MS, MS);
+        assert!(!link.check_timeout(now), "after {:?}", now - start);
+        if link.poll_ping(now) && rng.next_u32() % 100 >= 2 {
+            link.handle_pong(now + MS, MS);
         }
         now = link.deadline(now);
     }
@@ -251,9 +251,9 @@ fn back_up() -> (Link, Instant) {
     let begin = Instant::now();
     let mut link = up(begin);
     let start = begin + 1502 * MS;
-    assert!(link.take_silence(start) && link.take_ping_due(start));
+    assert!(link.check_timeout(start) && link.poll_ping(start));
     for _ in 0..3 {
-        link.take_pong(start, MS);
+        link.handle_pong(start, MS);
     }
     (link, start)
 }
@@ -265,17 +265,17 @@ fn a_link_that_went_down_has_ten_times_the_timeout() {
     assert_eq!(link.adjusted_timeout(start + 8500 * MS), 3002 * MS);
     assert_eq!(link.adjusted_timeout(start + 60_000 * MS), 1502 * MS);
     // 7 seconds after the last pong the backoff is 3: 4.5 seconds
-    assert!(!link.take_silence(start + 5900 * MS));
-    assert!(link.take_silence(start + 7000 * MS));
+    assert!(!link.check_timeout(start + 5900 * MS));
+    assert!(link.check_timeout(start + 7000 * MS));
 }
 
 #[test]
-fn the_deadline_never_misses_the_end_of_a_link() {
+fn the_deadline_never_misses_the_link_timeout() {
     let (mut link, start) = back_up();
     let mut now = start;
-    while !link.take_silence(now) {
+    while !link.check_timeout(now) {
         let next = link.deadline(now);
-        link.take_ping_due(next);
+        link.poll_ping(next);
         assert!(next >= now && next <= start + 7000 * MS);
         now = next;
     }
@@ -290,19 +290,19 @@ fn a_discovery_without_any_reply_makes_the_link_unusable_and_a_later_one_usable(
     let mut now = start;
     while link.is_usable() {
         now += 100 * MS;
-        link.take_pong(now, MS);
-        link.take_probe_due(now);
+        link.handle_pong(now, MS);
+        link.poll_probe(now);
         assert!(now < start + Duration::from_secs(40));
     }
     assert!(now > start + Duration::from_secs(20));
     assert_eq!((link.is_up(), link.mtu()), (true, None));
     // when the next one finds something
     now += Duration::from_secs(30);
-    assert_eq!(link.take_probe_due(now), Some(65_535));
-    assert_eq!(link.take_probe_rejected(now, Some(1500)), Some(1500));
-    assert_eq!(link.take_probe_reply(now, 1500), Ok(None));
+    assert_eq!(link.poll_probe(now), Some(65_535));
+    assert_eq!(link.handle_probe_rejected(now, Some(1500)), Some(1500));
+    assert_eq!(link.handle_probe_reply(now, 1500), Ok(None));
     assert_eq!((link.is_usable(), link.mtu()), (true, Some(1500)));
-    assert_eq!(link.take_probe_reply(now, 1500), Err(()));
+    assert_eq!(link.handle_probe_reply(now, 1500), Err(()));
 }
 
 #[test]
@@ -310,18 +310,18 @@ fn a_reduced_path_mtu_is_detected_at_the_next_discovery() {
     let start = Instant::now();
     let mut link = up(start);
     link.begin_discovery(start);
-    link.take_probe_rejected(start, Some(1500));
-    assert_eq!(link.take_probe_reply(start, 1500), Ok(None));
+    link.handle_probe_rejected(start, Some(1500));
+    assert_eq!(link.handle_probe_reply(start, 1500), Ok(None));
     let mut now = start + Duration::from_secs(30);
-    assert_eq!(link.take_probe_due(now), Some(65_535));
-    assert_eq!(link.take_probe_rejected(now, Some(1500)), Some(1500));
+    assert_eq!(link.poll_probe(now), Some(65_535));
+    assert_eq!(link.handle_probe_rejected(now, Some(1500)), Some(1500));
     // one lost probe is no change
     now += 1600 * MS;
-    assert_eq!(link.take_probe_due(now), Some(1500));
+    assert_eq!(link.poll_probe(now), Some(1500));
     assert_eq!(link.mtu(), Some(1500));
     // two are
     now += 1600 * MS;
-    assert!(link.take_probe_due(now).is_some());
+    assert!(link.poll_probe(now).is_some());
     assert_eq!(link.mtu(), Some(536));
 }
 
@@ -330,12 +330,12 @@ fn data_that_the_kernel_rejects_lowers_the_mtu_at_once() {
     let start = Instant::now();
     let mut link = up(start);
     link.begin_discovery(start);
-    link.take_probe_rejected(start, Some(9000));
-    assert_eq!(link.take_probe_reply(start, 9000), Ok(None));
+    link.handle_probe_rejected(start, Some(9000));
+    assert_eq!(link.handle_probe_reply(start, 9000), Ok(None));
 
-    assert_eq!(link.take_data_rejected(start, Some(1500)), Some(65_535));
+    assert_eq!(link.handle_data_rejected(start, Some(1500)), Some(65_535));
     assert_eq!(link.mtu(), Some(1500));
-    link.take_data_rejected(start, None);
+    link.handle_data_rejected(start, None);
     assert_eq!(link.mtu(), Some(536));
 }
 
