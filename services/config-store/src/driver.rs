@@ -372,10 +372,10 @@ impl Driver {
         match report {
             Report::Written(batch, result) => self.written(batch, result),
             Report::Damaged(damage) => self.repair(damage),
-            Report::Rewritten { kept, conflict_entries } => {
-                tracing::warn!(kept = %kept.display(), "the store was rewritten");
+            Report::Rewritten { archived, conflict_entries } => {
+                tracing::warn!(kept = %archived.display(), "the store was rewritten");
                 self.conflict_entries = conflict_entries;
-                self.parts.status.log_event(&LogEvent::StoreRewritten { kept });
+                self.parts.status.log_event(&LogEvent::StoreRewritten { kept: archived });
             }
             Report::Closed(error) => self.store_failed(Some(NO_BATCH), &error),
         }
@@ -386,7 +386,7 @@ impl Driver {
     fn repair(&self, damage: String) {
         tracing::error!(damage, "the store is corrupt: rewriting it from memory");
         self.parts.status.log_event(&LogEvent::DamageFound { damage });
-        self.store.rewrite(self.replica.whole(), self.replica.file_history().past_contents());
+        self.store.rewrite(self.replica.full_batch(), self.replica.file_history().past_contents());
     }
 
     fn written(&mut self, batch: BatchId, result: Result<(), StoreError>) {
@@ -785,7 +785,7 @@ fn log_repair(status: &Status, damaged: Option<&Path>) {
 }
 
 /// Whether an error of [`Driver::open`] is permanent: the store is corrupt, lost, too new or unsupported.
-pub(crate) fn would_fail_again(error: &Error) -> bool {
+pub(crate) fn is_permanent_error(error: &Error) -> bool {
     matches!(
         error,
         Error::Store(

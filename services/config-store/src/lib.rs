@@ -209,7 +209,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     };
     let driver = Driver::open(parts).map_err(|error| match error {
         error::Error::Conf { .. } => Failure::corosync_conf(error),
-        error if driver::would_fail_again(&error) => Failure::configuration(error),
+        error if driver::is_permanent_error(&error) => Failure::configuration(error),
         error => error.into(),
     })?;
     let was_lost = lost_conf::activate_local_mode_edit(&identities, &view.tree(), &status) || was_lost;

@@ -29,7 +29,7 @@ use rocksdb::{
 
 use self::marker::Marker;
 
-/// Memtable size per column family; the tree is small.
+/// Memtable size per column family; the config store is small.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
 /// Total memtable size of all column families. Lease renewals fill them even on an idle node.
 const WRITE_BUFFERS_BYTES: usize = 8 << 20;
@@ -323,8 +323,13 @@ impl Store {
         Ok(())
     }
 
-    /// Fills a new store with `whole`, plus those of `contents` and of the conflict copies that are still readable.
-    pub(crate) fn rewrite(&self, new: &Self, whole: Batch, contents: Vec<Bytes>) -> Result<(), StoreError> {
+    /// Fills a new store with `full_batch`, plus those of `contents` and of the conflict copies that are still readable.
+    pub(crate) fn rewrite(
+        &self,
+        new: &Self,
+        full_batch: Batch,
+        contents: Vec<Bytes>,
+    ) -> Result<(), StoreError> {
         let contents = contents.into_iter().filter_map(|key| {
             let value = self.db.get_cf(self.family(Space::Content), &key).ok()??;
             Some(Write { space: Space::Content, key, value: Some(value.into()) })
@@ -335,8 +340,8 @@ impl Store {
             key: key.into(),
             value: Some(value.into()),
         });
-        let (mut part, mut bytes) = (Batch { id: whole.id, writes: Vec::new() }, 0);
-        for write in contents.chain(conflicts).chain(whole.writes) {
+        let (mut part, mut bytes) = (Batch { id: full_batch.id, writes: Vec::new() }, 0);
+        for write in contents.chain(conflicts).chain(full_batch.writes) {
             bytes += write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
             part.writes.push(write);
             if bytes >= WRITE_BUFFER_BYTES {
@@ -480,7 +485,7 @@ impl Store {
         }
     }
 
-    /// How many entries of the tree are kept as conflict copies; an unreadable item counts as one.
+    /// The number of entries in all conflict copies; an unreadable item counts as one.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -696,7 +701,7 @@ mod tests {
         }
         store.db.put_cf(store.family(Space::Content), content_key(2, 3), [7_u8; 1000]).expect("written");
         drop(store);
-        let is_log = |path: &PathBuf| path.extension().is_some_and(|ending| ending == "log");
+        let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
         let log = files(dir.path()).into_iter().filter(is_log).max().expect("a log");
         let mut bytes = fs::read(&log).expect("readable");
         corrupt(&mut bytes);
@@ -761,7 +766,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let store = Store::open(dir.path()).expect("a new store");
         let noise: Bytes = std::iter::repeat_with(rand::random::<u8>).take(512 << 10).collect();
-        // 64 MiB, of which the last four are kept, as the history does it.
+        // 64 MiB, of which the last four are kept, as in the file history.
         for id in 9..137 {
             let writes = vec![content(id, Some(noise.clone())), content(id - 8, None)];
             store.write(&Batch { id, writes }).expect("written");
@@ -773,9 +778,9 @@ mod tests {
     }
 
     /// Corrupts a byte of the newest file with this extension, and returns its name.
-    fn corrupt(store: &Path, ending: &str) -> String {
-        let is_meant = |path: &PathBuf| path.extension().is_some_and(|own| own == ending);
-        let path = files(store).into_iter().filter(is_meant).max().expect("such a file");
+    fn corrupt(store: &Path, extension: &str) -> String {
+        let has_extension = |path: &PathBuf| path.extension().is_some_and(|own| own == extension);
+        let path = files(store).into_iter().filter(has_extension).max().expect("such a file");
         let byte = fs::read(&path).expect("readable")[10];
         File::options()
             .write(true)
@@ -836,7 +841,7 @@ mod tests {
         corrupt(old.path(), "log");
         assert!(old.scrub(|| true).expect_err("damaged").is_damage());
 
-        old.rewrite(&new, replica.whole(), replica.file_history().past_contents()).expect("written");
+        old.rewrite(&new, replica.full_batch(), replica.file_history().past_contents()).expect("written");
         put(&mut replica, "a", "next");
         drain(&mut replica, &new);
 

@@ -38,11 +38,14 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
-    /// Starts the thread, which reports corruption to `found`.
-    pub(crate) fn start(store: Arc<Store>, found: impl Fn(String) + Send + 'static) -> Result<Self, Error> {
+    /// Starts the thread, which reports corruption to `on_damage`.
+    pub(crate) fn start(
+        store: Arc<Store>,
+        on_damage: impl Fn(String) + Send + 'static,
+    ) -> Result<Self, Error> {
         let (trigger, requests) = mpsc::channel();
         let thread = std::thread::Builder::new().name("scrub".to_owned());
-        let thread = thread.spawn(move || keep_scrubbing(&store, &requests, found)).map_err(Error::Thread)?;
+        let thread = thread.spawn(move || scrub_loop(&store, &requests, on_damage)).map_err(Error::Thread)?;
         Ok(Self { trigger, thread: Some(thread) })
     }
 
@@ -61,7 +64,7 @@ impl Drop for Scrubber {
     }
 }
 
-fn keep_scrubbing(store: &Store, requests: &mpsc::Receiver<()>, found: impl Fn(String)) {
+fn scrub_loop(store: &Store, requests: &mpsc::Receiver<()>, on_damage: impl Fn(String)) {
     let mut delay = PERIOD;
     while requests.recv_timeout(delay) != Err(RecvTimeoutError::Disconnected) {
         requests.try_iter().for_each(drop);
@@ -74,7 +77,7 @@ fn keep_scrubbing(store: &Store, requests: &mpsc::Receiver<()>, found: impl Fn(S
             request != Err(RecvTimeoutError::Disconnected)
         });
         if let Some(damage) = scrubbed.err().as_ref().and_then(damage) {
-            found(damage);
+            on_damage(damage);
             delay = PERIOD_DAMAGED;
         }
     }
@@ -94,15 +97,15 @@ fn damage(error: &StoreError) -> Option<String> {
     None
 }
 
-/// Writes a new store beside a corrupt one, verifies that it loads, and returns its path.
-pub(crate) fn write_beside(old: &Store, whole: Batch, contents: Vec<Bytes>) -> Result<PathBuf, Error> {
+/// Writes a new store next to a corrupt one, verifies that it loads, and returns its path.
+pub(crate) fn write_staged(old: &Store, full_batch: Batch, contents: Vec<Bytes>) -> Result<PathBuf, Error> {
     let path = old.path().with_file_name("tree.new");
     // Left over from a crash.
     if path.exists() {
         fs::remove_dir_all(&path).map_err(directory_error(&path))?;
     }
     let written = Store::open(&path).and_then(|new| {
-        old.rewrite(&new, whole, contents)?;
+        old.rewrite(&new, full_batch, contents)?;
         new.load().map(drop)
     });
     if written.is_err() {

@@ -22,7 +22,7 @@ pub(crate) enum Report {
     /// A scrub found corruption.
     Damaged(String),
     /// A new store is in use; the damaged one is archived at this path.
-    Rewritten { kept: PathBuf, conflict_entries: u64 },
+    Rewritten { archived: PathBuf, conflict_entries: u64 },
     /// The store is closed, and the thread has ended.
     Closed(Error),
 }
@@ -80,8 +80,8 @@ impl StoreThread {
     }
 
     /// Replaces the store between two batches: see [`Store::rewrite`].
-    pub(crate) fn rewrite(&self, whole: Batch, contents: Vec<Bytes>) {
-        let _ = self.jobs.send(Job::Rewrite(whole, contents));
+    pub(crate) fn rewrite(&self, full_batch: Batch, contents: Vec<Bytes>) {
+        let _ = self.jobs.send(Job::Rewrite(full_batch, contents));
     }
 
     /// Waits until everything is written and the store is closed, without blocking the caller's thread.
@@ -116,15 +116,15 @@ fn work(
             Job::Read(read) => read(&store),
             Job::Write(batch) => drop(reports.send(Report::Written(batch.id, store.write(&batch)))),
             Job::Scrub => scrubber.wake(),
-            Job::Rewrite(whole, contents) => match scrub::write_beside(&store, whole, contents) {
-                Ok(beside) => {
+            Job::Rewrite(full_batch, contents) => match scrub::write_staged(&store, full_batch, contents) {
+                Ok(staging_path) => {
                     let path = store.path().to_owned();
                     drop((scrubber, store));
-                    scrub::exchange(&path, &beside)?;
-                    let kept = archive::archive_store(&beside, ArchiveReason::Damaged)?;
+                    scrub::exchange(&path, &staging_path)?;
+                    let archived = archive::archive_store(&staging_path, ArchiveReason::Damaged)?;
                     (store, scrubber) = with_scrubber(Store::open(&path)?)?;
-                    let _ =
-                        reports.send(Report::Rewritten { kept, conflict_entries: store.conflict_entries()? });
+                    let _ = reports
+                        .send(Report::Rewritten { archived, conflict_entries: store.conflict_entries()? });
                 }
                 Err(error) => {
                     let error = quorate_daemon::telemetry::chain(&error);

@@ -138,7 +138,7 @@ pub use operation::{
 };
 pub use path::{ConfigPath, NAME_MAX, PATH_MAX, PathError};
 pub use quorum::{ChangingRule, DeviceView, QuorumView, Shortfall, TwoNodeView};
-pub use replica::{LOCK_LIFETIME, REPORT_IN_ORDER_AT_LATEST, REPORT_IN_ORDER_WITHIN, Replica, Settings};
+pub use replica::{LOCK_LIFETIME, ORDERED_REPORT_DELAY, ORDERED_REPORT_DELAY_MAX, Replica, Settings};
 pub use request::{Applied, Handle, OperationRequest, QUEUE_BYTES_MAX, QUEUE_MAX, Reply, RequestError};
 pub use sha256::sha256;
 pub use stats::Stats;

@@ -115,11 +115,11 @@ impl Lineage {
         reports: impl Iterator<Item = &'a Report>,
     ) -> Self {
         let overriding = reports.filter(|report| !report.overridden.is_empty());
-        let Some(report) = overriding.max_by_key(|report| report.gives_up) else {
+        let Some(report) = overriding.max_by_key(|report| report.asserts_override) else {
             self.given_up.clear();
             return self;
         };
-        if report.gives_up && !report.overridden.is_subset(&self.given_up) {
+        if report.asserts_override && !report.overridden.is_subset(&self.given_up) {
             self.record_override(epoch, version);
             self.given_up.clone_from(&report.overridden);
             self.local_edit = None;
@@ -154,7 +154,8 @@ impl Lineage {
             // A node that has missed a change, such as a join, passes on the expected votes of its older file.
             let has_older_file =
                 reports.iter().any(|it| it.conf_version > 0 && Some(it.conf_version) < stored);
-            if has_older_file || ((continues || is_inherited) && !remote.iter().any(|report| report.gives_up))
+            if has_older_file
+                || ((continues || is_inherited) && !remote.iter().any(|report| report.asserts_override))
             {
                 return self;
             }
@@ -167,7 +168,7 @@ impl Lineage {
         // Participants' files may differ, and the same edit of a later stored file is another override.
         let digests: BTreeSet<u64> = overriding.iter().filter_map(|report| report.edit_digest).collect();
         let edit = Some(digests.into_iter().fold(first.conf_version, u64::wrapping_add));
-        if self.local_edit != edit || overriding.iter().any(|report| report.gives_up) {
+        if self.local_edit != edit || overriding.iter().any(|report| report.asserts_override) {
             self.record_override(epoch, version);
             self.local_edit = edit;
         }
@@ -323,7 +324,7 @@ pub struct Report {
     /// The absent nodes if the expected votes are overridden, else empty.
     pub overridden: BTreeSet<NodeId>,
     /// The override was meant for this round: the sender has not merely inherited it from an earlier ring.
-    pub gives_up: bool,
+    pub asserts_override: bool,
     /// The sender has held the QDevice's vote without a gap since an epoch in which it took part.
     pub is_witness: bool,
     /// The version of the entry corosync.conf in the sender's tree; 0 if there is none.
@@ -336,7 +337,7 @@ impl Report {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = self.lineage.encode();
         out.put_nodes(&Vec::from_iter(self.overridden.iter().copied()));
-        out.put_u8(self.gives_up.into());
+        out.put_u8(self.asserts_override.into());
         let has_conf = self.conf_version != 0 || self.edit_digest.is_some();
         out.put_u8(u8::from(self.is_witness) | if has_conf { HAS_CONF } else { 0 });
         if has_conf {
@@ -351,13 +352,20 @@ impl Report {
         let mut reader = Reader::new(bytes);
         let (mut lineage, format) = Lineage::decode(&mut reader)?;
         let overridden = reader.nodes(NODES_MAX)?.into_iter().collect();
-        let (gives_up, flags) = (reader.flag("gives up")?, reader.u8()?);
+        let (asserts_override, flags) = (reader.flag("gives up")?, reader.u8()?);
         let (conf_version, edit_digest) = match flags & HAS_CONF {
             0 => (0, None),
             _ => (reader.u64()?, read_optional(&mut reader, "overrides corosync.conf")?),
         };
         lineage.decode_appended(format, &mut reader)?;
-        Ok(Self { lineage, overridden, gives_up, is_witness: flags & 1 != 0, conf_version, edit_digest })
+        Ok(Self {
+            lineage,
+            overridden,
+            asserts_override,
+            is_witness: flags & 1 != 0,
+            conf_version,
+            edit_digest,
+        })
     }
 }
 
@@ -464,7 +472,7 @@ mod tests {
     #[test]
     fn an_override_is_recorded_only_when_it_gives_up_more_nodes() {
         let mut lineage = Lineage::default();
-        for (seq, absent, gives_up, recorded) in [
+        for (seq, absent, asserts_override, recorded) in [
             (1, &[4, 5][..], true, 1),
             (2, &[3, 4, 5], false, 1),
             (3, &[5], true, 1),
@@ -474,7 +482,7 @@ mod tests {
             (7, &[5], true, 7),
         ] {
             let overridden = absent.iter().copied().map(node).collect();
-            let report = Report { overridden, gives_up, ..Report::default() };
+            let report = Report { overridden, asserts_override, ..Report::default() };
             lineage = lineage.begin(epoch(seq), seq, [&report].into_iter());
             assert_eq!(lineage.last_override, Some((epoch(recorded), recorded)), "epoch {seq}");
         }
@@ -510,7 +518,11 @@ mod tests {
         let first = || edited(7, Some(100));
         for (case, reports, seq) in [
             ("continued", [first(), first(), first()], 1),
-            ("all expected votes take part", [first(), first(), Report { gives_up: true, ..first() }], 3),
+            (
+                "all expected votes take part",
+                [first(), first(), Report { asserts_override: true, ..first() }],
+                3,
+            ),
             ("interrupted", [first(), edited(7, None), first()], 3),
             ("of an earlier stored file", [first(), first(), edited(25, Some(100))], 3),
             ("a second edit", [first(), edited(7, Some(200)), edited(7, Some(200))], 2),
@@ -537,7 +549,7 @@ mod tests {
 
     #[test]
     fn a_local_edit_lasts_until_it_is_withdrawn_or_another_override_follows() {
-        let forced = Report { overridden: [node(3)].into(), gives_up: true, ..edited(15, None) };
+        let forced = Report { overridden: [node(3)].into(), asserts_override: true, ..edited(15, None) };
         for (case, next, expected) in [
             ("stored", edited(15, None), Some(107)),
             ("withdrawn", edited(7, None), None),
@@ -550,13 +562,13 @@ mod tests {
     proptest! {
         #[test]
         fn a_report_round_trips_and_is_rejected_when_truncated(
-            (version, gives_up, is_witness) in any::<(u64, bool, bool)>(),
+            (version, asserts_override, is_witness) in any::<(u64, bool, bool)>(),
             (conf_version, edit_digest, local_edit) in (0..3_u64, any::<Option<u64>>(), any::<Option<u64>>()),
             overridden in prop::collection::btree_set((1..9_u32).prop_map(node), 0..4),
             cut: prop::sample::Index,
         ) {
             let lineage = Lineage { version, local_edit, ..sample() };
-            let report = Report { lineage, overridden, gives_up, is_witness, conf_version, edit_digest };
+            let report = Report { lineage, overridden, asserts_override, is_witness, conf_version, edit_digest };
             let bytes = report.encode();
             prop_assert!(Report::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
             prop_assert_eq!(Report::decode(bytes), Ok(report));

@@ -4,7 +4,7 @@
 
 use crate::world;
 
-use config_store_core::{Input, REPORT_IN_ORDER_AT_LATEST, REPORT_IN_ORDER_WITHIN};
+use config_store_core::{Input, ORDERED_REPORT_DELAY, ORDERED_REPORT_DELAY_MAX};
 use world::{Event, Hints, World, node};
 
 fn synced(hints: Hints) -> World {
@@ -35,12 +35,12 @@ fn ten_writes_are_ten_messages_and_later_one_report_of_each_member() {
     assert_eq!([1, 2, 3].map(|id| world.replica(node(id)).committed()), [11; 3]);
 
     for _ in 0..3 {
-        world.pass(REPORT_IN_ORDER_WITHIN);
+        world.pass(ORDERED_REPORT_DELAY);
         world.drain();
     }
     assert_eq!(ordered(&world) - before, 10);
     for _ in 0..3 {
-        world.pass(REPORT_IN_ORDER_AT_LATEST);
+        world.pass(ORDERED_REPORT_DELAY_MAX);
         world.drain();
     }
     assert_eq!(ordered(&world) - before, 13);
@@ -63,7 +63,7 @@ fn a_member_that_alone_lost_the_hints_obtains_ordered_reports() {
     let mut world = with_hints_lost_at_3();
     world.drain();
     assert_eq!(world.replica(node(3)).committed(), 1);
-    world.pass(REPORT_IN_ORDER_WITHIN);
+    world.pass(ORDERED_REPORT_DELAY);
     world.drain();
     assert_eq!(world.replica(node(3)).committed(), 2);
 }
@@ -73,7 +73,7 @@ fn a_member_with_a_hung_disk_commits_despite_lost_hints() {
     let mut world = with_hints_lost_at_3();
     let receive = |world: &mut World| world.deliver(node(3), 100) && world.consume(node(3), 100);
     assert!(receive(&mut world));
-    world.pass(REPORT_IN_ORDER_AT_LATEST);
+    world.pass(ORDERED_REPORT_DELAY_MAX);
     assert_eq!(world.replica(node(3)).committed(), 1);
     world.drain_alone(node(1));
     world.drain_alone(node(2));
@@ -87,7 +87,7 @@ fn ordered_reports_end_after_a_loss_although_writes_continue() {
     world.drain();
     let counts = [(); 6].map(|()| {
         let before = ordered(&world);
-        world.pass(REPORT_IN_ORDER_WITHIN);
+        world.pass(ORDERED_REPORT_DELAY);
         world.put(node(1), "f", b"x");
         world.drain();
         ordered(&world) - before
@@ -102,7 +102,7 @@ fn a_write_whose_hints_are_all_lost_is_acknowledged_a_moment_later() {
     world.drain();
     assert!(!is_acknowledged(&world, handle));
 
-    world.pass(REPORT_IN_ORDER_WITHIN);
+    world.pass(ORDERED_REPORT_DELAY);
     world.drain();
 
     assert!(is_acknowledged(&world, handle));
@@ -123,7 +123,7 @@ fn a_hint_sent_as_an_ordered_message_is_not_repeated() {
     world.drain();
     let before = ordered(&world);
 
-    world.pass(REPORT_IN_ORDER_WITHIN);
+    world.pass(ORDERED_REPORT_DELAY);
     world.drain();
 
     assert_eq!(ordered(&world), before);
@@ -157,7 +157,7 @@ fn a_hint_of_an_earlier_epoch_or_of_a_non_member_acknowledges_nothing() {
     let (_, old) = hint_of_2(&mut world);
     world.partition(&[world.ids()]);
     world.run_until("all in sync", 5, |world| world.all_synced() && world.same_trees());
-    world.pass(REPORT_IN_ORDER_WITHIN);
+    world.pass(ORDERED_REPORT_DELAY);
     world.drain();
     let (handle, new) = hint_of_2(&mut world);
 

@@ -480,10 +480,10 @@ fn a_learner_stores_small_batches_and_waits_for_its_disk() {
 fn a_rewrite_of_a_learners_store_has_the_staged_contents() {
     let mut world = with_learner(40);
     fetch_pieces(&mut world, 10);
-    let whole = world.replica(node(3)).whole();
+    let full_batch = world.replica(node(3)).full_batch();
     let machine = world.machines.get_mut(&node(3)).unwrap();
     machine.disk.clear();
-    machine.write(&whole);
+    machine.write(&full_batch);
     finish(&mut world);
     assert_stored(&mut world, 3);
 }

@@ -7,7 +7,7 @@ use crate::world;
 use std::time::Duration;
 
 use bytes::Bytes;
-use config_store_core::{Expect, Operation, REPORT_IN_ORDER_WITHIN, Transaction};
+use config_store_core::{Expect, ORDERED_REPORT_DELAY, Operation, Transaction};
 use quorate_types::NodeId;
 use world::{Hints, World};
 
@@ -151,7 +151,7 @@ fn run(seed: u64, steps: usize) -> (usize, usize, usize) {
         let replicas = world.machines.values().filter_map(|machine| machine.replica.as_ref());
         world.all_synced() && world.same_trees() && replicas.map(|r| r.pending_requests()).sum::<usize>() == 0
     });
-    world.pass(REPORT_IN_ORDER_WITHIN);
+    world.pass(ORDERED_REPORT_DELAY);
     world.drain();
     for (id, machine) in &world.machines {
         let replica = machine.replica.as_ref().unwrap();

@@ -45,7 +45,7 @@ impl Replica {
                 let collected = self.take_parts(from).complete(request, parts);
                 match collected {
                     Some(content) => self.operation(now, from, mine, head, content),
-                    None => self.cannot_read(now, from, "parts are missing"),
+                    None => self.handle_undecodable(now, from, "parts are missing"),
                 }
             }
             Message::Durable { epoch, position, version, checksum } if epoch == current => {
@@ -71,8 +71,8 @@ impl Replica {
     pub(super) fn operation(&mut self, now: Instant, from: NodeId, mine: bool, head: Bytes, content: Bytes) {
         let envelope = match Envelope::decode(head.clone(), content) {
             Ok(envelope) if envelope.origin == from.get() => envelope,
-            Ok(_) => return self.cannot_read(now, from, "the origin differs from the sender"),
-            Err(error) => return self.cannot_read(now, from, &error.to_string()),
+            Ok(_) => return self.handle_undecodable(now, from, "the origin differs from the sender"),
+            Err(error) => return self.handle_undecodable(now, from, &error.to_string()),
         };
         let (epoch, touched) = (self.active().epoch, self.path_to_confirm(&envelope));
         let (request, result) = (envelope.request, self.perform(now, epoch, envelope, &head));
@@ -166,7 +166,7 @@ impl Replica {
 
     /// Leaves the epoch after an undecodable operation. The other replicas may have applied it, so this one must
     /// resynchronize.
-    fn cannot_read(&mut self, now: Instant, from: NodeId, reason: &str) {
+    fn handle_undecodable(&mut self, now: Instant, from: NodeId, reason: &str) {
         tracing::error!(node = %self.settings.node, %from, reason, "cannot decode an operation");
         self.stats.messages_malformed += 1;
         self.enter(Phase::Excluded(None), Reason::CannotRead);
@@ -244,7 +244,7 @@ impl Replica {
     /// A replica that has lost quorum within the ring sends no responses, but still commits and publishes by its last quorate
     /// view. The change may be the corosync.conf that restores quorum, such as a new node's first votes.
     pub(super) fn commit(&mut self) {
-        self.commit_with((!self.disk_hangs()).then_some(self.settings.node));
+        self.commit_with((!self.is_disk_stalled()).then_some(self.settings.node));
     }
 
     /// Publishes committed changes without waiting for the local disk. This node may have no next epoch: the change may be
@@ -275,7 +275,7 @@ impl Replica {
         let (Some(position), Some(version)) = (ledger.committed(), ledger.committed_version()) else {
             return;
         };
-        self.show(version);
+        self.advance_committed(version);
         self.store_first_commit();
         if may_reply {
             let (log, stored) = (&self.log, self.unproven_after(self.stored_commit));
@@ -286,7 +286,7 @@ impl Replica {
         }
     }
 
-    fn show(&mut self, version: u64) {
+    fn advance_committed(&mut self, version: u64) {
         if version <= self.committed {
             return;
         }

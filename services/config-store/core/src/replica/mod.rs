@@ -1,4 +1,4 @@
-//! The Dfsm: one replica of the tree, from loading to its place in the group.
+//! The Dfsm: one replica of the config store, from loading to synchronizing with the group.
 //!
 //! ```text
 //!            LocalMode(true)
@@ -43,7 +43,7 @@ mod withdrawal;
 mod witness;
 
 pub use locks::LOCK_LIFETIME;
-pub use reports::{REPORT_IN_ORDER_AT_LATEST, REPORT_IN_ORDER_WITHIN};
+pub use reports::{ORDERED_REPORT_DELAY, ORDERED_REPORT_DELAY_MAX};
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -135,7 +135,7 @@ impl Settings {
     }
 }
 
-/// One replica of the tree.
+/// One replica of the config store.
 #[derive(Debug)]
 pub struct Replica {
     settings: Settings,
@@ -157,7 +157,7 @@ pub struct Replica {
     reported: Reported,
     /// The last ring in which this replica saw an operator lower the expected votes.
     overridden_in: Option<RingId>,
-    /// The ring in which the local corosync.conf overrides the tree's, and that edit.
+    /// The ring in which the local corosync.conf overrides the config store's, and that edit.
     local_override: Option<(RingId, LocalEdit)>,
     /// The ring that this replica saw gain quorum from another member's corosync.conf, until an epoch has recorded that.
     edited_in: Option<RingId>,
@@ -342,7 +342,7 @@ impl Replica {
             Input::Separated => self.separated(),
             Input::LocalOverride(edit) => self.set_local_override(now, edit),
         }
-        self.time_disk(now);
+        self.update_disk_timer(now);
         self.settle(now);
         if !in_burst {
             self.flush_waiting();
@@ -353,7 +353,7 @@ impl Replica {
         }
         self.expire_touches(now);
         self.report_in_order(now);
-        self.time_disk(now);
+        self.update_disk_timer(now);
     }
 
     /// Returns the next output, if any.
@@ -453,7 +453,7 @@ impl Replica {
             && self.wiped_nodes.is_empty()
             && self.awaited_nodes.iter().all(|node| view.votes.contains_key(node))
         {
-            // An override cannot give up a member of the ring, so the remedy is to start its replica.
+            // An override cannot exclude a member of the ring, so the remedy is to start its replica.
             return shortfall;
         }
         let shortfall = self.check_quorum().err().unwrap_or_else(|| {

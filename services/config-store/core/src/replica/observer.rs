@@ -83,7 +83,7 @@ impl Replica {
 
     /// Whether this replica's history would win against an epoch that begins with `target`. A slow replica must not lose
     /// such a history.
-    fn would_prevail(&self, winner: NodeId, target: &MemberState, epoch: Epoch, lineage: &Lineage) -> bool {
+    fn would_win(&self, winner: NodeId, target: &MemberState, epoch: Epoch, lineage: &Lineage) -> bool {
         let mut theirs = MemberState { epoch, ..target.clone() };
         if let Some(report) = &mut theirs.report {
             report.lineage.clone_from(lineage);
@@ -110,7 +110,7 @@ impl Replica {
         let mut lineage =
             lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
         lineage.anchor(target, &participants, self.members());
-        if self.would_prevail(winner, target, epoch, &lineage) {
+        if self.would_win(winner, target, epoch, &lineage) {
             tracing::warn!(node = %self.settings.node, "the others continue a history that loses to this replica's: requesting a round");
             return self.arm(now, self.settings.step);
         }

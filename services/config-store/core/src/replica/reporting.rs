@@ -28,10 +28,10 @@ pub(super) struct Reported {
     pub(super) local_edit: Option<LocalEdit>,
 }
 
-/// A local corosync.conf that overrides the tree's.
+/// A local corosync.conf that overrides the config store's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LocalEdit {
-    /// The version of the tree's entry.
+    /// The version of corosync.conf in the config store.
     conf_version: u64,
     digest: u64,
 }
@@ -49,18 +49,18 @@ impl Replica {
         let view = self.view_of_ring();
         let overridden = view.filter(|view| view.is_overridden);
         let edit_digest = self.local_edit().map(|edit| edit.digest);
-        let gives_up = view.is_some_and(|view| {
-            ((view.is_overridden || edit_digest.is_some()) && self.gives_up(view))
+        let asserts_override = view.is_some_and(|view| {
+            ((view.is_overridden || edit_digest.is_some()) && self.asserts_override(view))
                 || (edit_digest == Some(REMOTE_EDIT) && self.edited_in == Some(view.ring))
         });
         // A member outside the round may be the edited node, whose votes this one has only inherited.
-        let edit_digest =
-            edit_digest.filter(|digest| *digest != REMOTE_EDIT || gives_up || self.is_whole_ring_in_round());
+        let edit_digest = edit_digest
+            .filter(|digest| *digest != REMOTE_EDIT || asserts_override || self.is_whole_ring_in_round());
         self.supports_lineage().then(|| {
             Box::new(Report {
                 lineage: self.lineage.clone(),
                 overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
-                gives_up,
+                asserts_override,
                 is_witness: self.is_witness(),
                 conf_version: self.conf_version(),
                 edit_digest,
@@ -68,9 +68,9 @@ impl Replica {
         })
     }
 
-    /// Whether this round gives up the absent nodes. A node that returns to an overridden ring inherits its expected votes, and
+    /// Whether the override applies to this round. A node that returns to an overridden ring inherits its expected votes, and
     /// must not claim the override for its own history while the overriding replica is slow or gone.
-    fn gives_up(&self, view: &QuorumView) -> bool {
+    fn asserts_override(&self, view: &QuorumView) -> bool {
         let device = view.device.as_ref().filter(|device| device.tenure.is_some());
         let Phase::Exchange(exchange) = &self.phase else { return false };
         let taking_part =

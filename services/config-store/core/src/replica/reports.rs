@@ -5,7 +5,7 @@
 //!
 //! - A position that it has stored stays uncommitted.
 //! - Another member has reported a position in order, and so may lack the hints for it.
-//! - [`REPORT_IN_ORDER_AT_LATEST`] has passed.
+//! - [`ORDERED_REPORT_DELAY_MAX`] has passed.
 
 use std::{
     collections::BTreeMap,
@@ -25,9 +25,9 @@ use crate::{
 };
 
 /// The delay of an ordered report that a member waits for, and thus of a write whose hints are lost.
-pub const REPORT_IN_ORDER_WITHIN: Duration = Duration::from_millis(25);
+pub const ORDERED_REPORT_DELAY: Duration = Duration::from_millis(25);
 /// The delay of any other ordered report. A member with a hung disk reports nothing, so its loss of a hint goes unnoticed.
-pub const REPORT_IN_ORDER_AT_LATEST: Duration = Duration::from_secs(1);
+pub const ORDERED_REPORT_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// A position, with the tree's version and checksum there.
 #[derive(Debug, Clone, Copy)]
@@ -53,9 +53,9 @@ pub(super) struct Reports {
     latest_at: Option<Instant>,
     /// The highest position that this replica has sent in order.
     sent: Option<u64>,
-    /// The deadline from [`REPORT_IN_ORDER_WITHIN`], while a member waits.
+    /// The deadline from [`ORDERED_REPORT_DELAY`], while a member waits.
     awaited_due: Option<Instant>,
-    /// The deadline from [`REPORT_IN_ORDER_AT_LATEST`], unless the latest report is redundant.
+    /// The deadline from [`ORDERED_REPORT_DELAY_MAX`], unless the latest report is redundant.
     fallback_due: Option<Instant>,
     /// The highest position of each member's ordered reports, which all members have received.
     ordered: BTreeMap<NodeId, u64>,
@@ -72,7 +72,7 @@ impl Replica {
         self.counted_view().filter(|view| view.ring == ring)
     }
 
-    /// Has the current operation, a change of corosync.conf, reported in order at once. It may remove a member, which must
+    /// Forces an immediate ordered report of the current operation, a change of corosync.conf. It may remove a member, which must
     /// receive the reports before it is cut off.
     pub(super) fn report_next_in_order(&mut self) {
         if let Phase::Active(active) = &mut self.phase {
@@ -148,9 +148,9 @@ impl Replica {
         let reports = &mut self.active().reports;
         let latest_at = *reports.latest_at.get_or_insert(now);
         reports.awaited_due =
-            awaited.map(|_| reports.awaited_due.unwrap_or(latest_at + REPORT_IN_ORDER_WITHIN));
+            awaited.map(|_| reports.awaited_due.unwrap_or(latest_at + ORDERED_REPORT_DELAY));
         reports.fallback_due =
-            latest.map(|_| reports.fallback_due.unwrap_or(latest_at + REPORT_IN_ORDER_AT_LATEST));
+            latest.map(|_| reports.fallback_due.unwrap_or(latest_at + ORDERED_REPORT_DELAY_MAX));
         if reports.fallback_due.take_if(|due| *due <= now).is_some() {
             return latest;
         }

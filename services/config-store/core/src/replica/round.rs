@@ -30,7 +30,7 @@ use crate::{
 const UPDATE_DOUBLINGS_MAX: u32 = 4;
 /// A step of a round may take this many times as long as the delivery of one message.
 const DELIVERIES_PER_STEP: u32 = 3;
-/// The most that the delivery time raises a timeout to.
+/// Upper bound of a timeout that is derived from the delivery time.
 const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// How long this replica's own `SyncStart` and `State` messages have taken, since the last epoch or group change.

@@ -1,4 +1,4 @@
-//! A node that has permanently left its cluster keeps the tree and the file history, but discards all state that would
+//! A node that has permanently left its cluster keeps the config store and its file history, but discards all state that would
 //! influence another cluster's synchronization.
 //!
 //! Epochs identify the history of one cluster. In another cluster they would be compared with unrelated epochs: the old

@@ -1,4 +1,4 @@
-//! The source of a snapshot transfer: a replica in the epoch serves its tree as it was at one position, and goes on writing.
+//! The source of a snapshot transfer: a replica in the epoch serves its tree as it was at one position, and continues to write.
 //!
 //! A snapshot shares its contents with the live tree. There is at most one per learner, and none outlives the epoch.
 
@@ -19,7 +19,7 @@ use crate::{
     wire::WireError,
 };
 
-/// The longest address that is passed on, in bytes.
+/// The longest address that is sent to a learner, in bytes.
 const ADDRESS_MAX: usize = 512;
 
 /// The tree and the log at one position, with the stream that the learner is reading.
@@ -32,7 +32,7 @@ pub(super) struct Snapshot {
 }
 
 impl Replica {
-    /// Names the file of the tree that has this node's address. Learners get its content with a snapshot, because their own
+    /// Sets the config store file that contains this node's address. Learners get its content with a snapshot, because their own
     /// tree may be empty.
     pub fn set_address_file(&mut self, path: ConfigPath) {
         self.address_file = Some(path);

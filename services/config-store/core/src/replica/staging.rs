@@ -81,7 +81,7 @@ impl Staging {
         dropped.into_iter().for_each(|inode| self.remove(builder, inode));
     }
 
-    /// Empties it, because `tree` is the replica's from now on. Returns the entries of that tree whose content is stored already.
+    /// Clears the staging area once `tree` is the replica's. Returns the entries of that tree whose content is stored already.
     pub(super) fn release(&mut self, builder: &mut BatchBuilder, tree: &Tree) -> BTreeSet<u64> {
         self.retain(builder, |entry| {
             tree.entry(entry.inode()).is_some_and(|now| now == entry && now.stored_at() == entry.stored_at())

@@ -14,7 +14,7 @@ use crate::{
 
 /// How long reads and responses wait for the local disk, so that a restart does not roll them back. After that the other
 /// members' disks suffice, because a hung disk must not cost the node its leases.
-const OWN_DISK_WITHIN: Duration = Duration::from_secs(1);
+const LOCAL_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The batch in flight, and the position that it makes durable.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(super) struct InFlight {
     id: BatchId,
     mark: Option<Mark>,
     commit: (Epoch, u64),
-    /// The end of [`OWN_DISK_WITHIN`], counted from the input that created the batch.
+    /// The end of [`LOCAL_SYNC_TIMEOUT`], counted from the input that created the batch.
     due: Option<Instant>,
     is_overdue: bool,
 }
@@ -42,7 +42,7 @@ impl Replica {
     /// The replica's in-memory state, for an empty store that replaces a corrupt one between two batches. It lacks the
     /// conflict copies and past contents that are already stored.
     #[must_use]
-    pub fn whole(&self) -> Batch {
+    pub fn full_batch(&self) -> Batch {
         let mut builder = self.builder.clone();
         self.tree.entries().for_each(|entry| builder.put_entry(entry, Touched::Content));
         self.log.after(0).for_each(|record| builder.put_record(record));
@@ -104,9 +104,9 @@ impl Replica {
     }
 
     /// Starts or checks the timeout of the batch in flight.
-    pub(super) fn time_disk(&mut self, now: Instant) {
+    pub(super) fn update_disk_timer(&mut self, now: Instant) {
         if let Some(batch) = &mut self.in_flight {
-            batch.is_overdue = *batch.due.get_or_insert(now + OWN_DISK_WITHIN) <= now;
+            batch.is_overdue = *batch.due.get_or_insert(now + LOCAL_SYNC_TIMEOUT) <= now;
         }
     }
 
@@ -115,7 +115,7 @@ impl Replica {
         self.in_flight.as_ref().filter(|batch| !batch.is_overdue)?.due
     }
 
-    pub(super) fn disk_hangs(&self) -> bool {
+    pub(super) fn is_disk_stalled(&self) -> bool {
         self.in_flight.as_ref().is_some_and(|batch| batch.is_overdue)
     }
 

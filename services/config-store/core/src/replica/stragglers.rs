@@ -19,7 +19,7 @@ use crate::{
 
 /// How much longer each further member waits before it acts in place of a slow one.
 const QUICK_STEP: Duration = Duration::from_millis(50);
-/// The most that earlier steps and restarts lengthen the wait for stragglers to. It is below every timeout of a step.
+/// Upper bound of the backoff of the wait for stragglers. It is below every timeout of a step.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The largest transfer that the other participants wait for, in bytes.
 const ROUND_TRANSFER_MAX: usize = 64 * 1024;
@@ -71,12 +71,12 @@ impl Replica {
         self.settings.level >= level && nodes.into_iter().all(|node| self.levels.supported_by(*node) >= level)
     }
 
-    /// Whether a round may go on with these participants only. Blank ones do not count, which satisfies rule 7. A member that
+    /// Whether a round may continue with these participants only. Blank ones do not count, which satisfies rule 7. A member that
     /// is known to run an older release is waited for, because it catches up only in a round.
     fn suffice(&self, states: &BTreeMap<NodeId, MemberState>, nodes: &BTreeSet<NodeId>) -> bool {
         let Some(view) = self.group_view.as_ref().filter(|_| self.may_start()) else { return false };
-        let remembers = |node: &NodeId| states.get(node).is_some_and(|state| !state.is_blank());
-        let voters: Vec<NodeId> = nodes.iter().copied().filter(remembers).collect();
+        let has_history = |node: &NodeId| states.get(node).is_some_and(|state| !state.is_blank());
+        let voters: Vec<NodeId> = nodes.iter().copied().filter(has_history).collect();
         let announced = self.members().iter().filter(|node| self.levels.announced.contains_key(node));
         view.check(&voters).is_ok()
             && self.support_learners(nodes.iter().chain(announced))

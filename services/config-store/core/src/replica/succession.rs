@@ -72,6 +72,7 @@ fn missing_voters(proposal: &Proposal, states: &BTreeMap<NodeId, MemberState>) -
     let winner = states.values().map(|state| state.epoch).max().unwrap_or_default();
     let known = states.iter().map(|(node, state)| (*node, &state.electorates)).collect();
     // Before the first epoch there is nothing to remember.
-    let remembers = |node| states.get(&node).is_some_and(|state| winner == Epoch::LOCAL || !state.is_blank());
-    proposal.awaited_nodes(&known, winner, remembers).into_iter().collect()
+    let has_history =
+        |node| states.get(&node).is_some_and(|state| winner == Epoch::LOCAL || !state.is_blank());
+    proposal.awaited_nodes(&known, winner, has_history).into_iter().collect()
 }

@@ -1,6 +1,6 @@
 //! A learner touches a file, which keeps its node's HA lease alive. See `docs/internals/replication.md`, "A learner's touch".
 //!
-//! The touch is an ordinary operation of the epoch. A learner cannot tell its result, so the operation names members that return
+//! The touch is an ordinary operation of the epoch. A learner cannot compute its result, so the operation names members that return
 //! the file's content once it is committed.
 
 use std::{
@@ -98,7 +98,7 @@ impl Replica {
         }
     }
 
-    /// Gives up the touches whose deadline has passed, and all once this replica is no longer a learner.
+    /// Fails the touches whose deadline has passed, and all once this replica is no longer a learner.
     pub(super) fn expire_touches(&mut self, now: Instant) {
         let is_learner = matches!(self.phase, Phase::Learning(_));
         let ended = self.touches.0.extract_if(.., |_, (_, deadline)| !is_learner || *deadline <= now);

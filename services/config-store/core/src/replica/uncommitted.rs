@@ -1,4 +1,4 @@
-//! Holds back changes of the tree from readers until they are committed.
+//! Hides changes from readers until they are committed.
 //!
 //! The replica applies and stores an operation when the group delivers it. The operation is committed only when members with
 //! enough votes have stored it too. A reader that saw it earlier would see a rollback if the group continued without it, so

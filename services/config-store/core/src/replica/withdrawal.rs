@@ -18,7 +18,7 @@ use crate::{epoch::Epoch, io::Reason, message::MemberState};
 const BLOCKING_MAX: Duration = Duration::from_secs(3);
 /// A replica that leaves again within this time delays its return, so that the others can renew their leases. After a single
 /// stall it returns at once, because a delay would cost it its own.
-const RELAPSE_WITHIN: Duration = Duration::from_secs(60);
+const FLAP_WINDOW: Duration = Duration::from_secs(60);
 
 /// Whether this replica keeps its place in the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -62,9 +62,8 @@ impl Replica {
                 tracing::error!(node = %self.settings.node, "this node's disk blocks all writes: leaving the group until it responds");
                 self.detach(Reason::DiskHangs);
                 self.announce_state();
-                let is_relapse =
-                    self.withdrew_at.replace(now).is_some_and(|last| now < last + RELAPSE_WITHIN);
-                Withdrawal::Until(if is_relapse { now + self.settings.rejoin_delay } else { now })
+                let is_flapping = self.withdrew_at.replace(now).is_some_and(|last| now < last + FLAP_WINDOW);
+                Withdrawal::Until(if is_flapping { now + self.settings.rejoin_delay } else { now })
             }
             Withdrawal::None | Withdrawal::Until(_) => Withdrawal::Due(now + BLOCKING_MAX),
         };
@@ -81,7 +80,7 @@ impl Replica {
 
     fn is_blocking(&self) -> bool {
         (self.lacks_first_view() && matches!(self.phase, Phase::Exchange(_)))
-            || (self.disk_hangs() && self.blocks_others())
+            || (self.is_disk_stalled() && self.blocks_others())
     }
 
     /// Whether all other members wait for this one, and could continue without it.

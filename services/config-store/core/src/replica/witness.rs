@@ -110,8 +110,8 @@ impl Replica {
         let Some(configured) = self.configured_votes() else { return Vec::new() };
         let is_outside = |node: NodeId| !states.contains_key(&node);
         let mut reports = states.values().filter_map(|state| state.report.as_deref());
-        // An override from an earlier ring gave up other nodes than those that have left since.
-        let overrides = |report: &Report| report.gives_up && !report.overridden.is_empty();
+        // An override from an earlier ring excluded other nodes than those that have left since.
+        let overrides = |report: &Report| report.asserts_override && !report.overridden.is_empty();
         if !self.could_be_quorate(is_outside) || reports.any(|report| report.is_witness || overrides(report))
         {
             return Vec::new();

@@ -13,7 +13,7 @@ use rocksdb::{DB, DBCompressionType, Options};
 use tempfile::TempDir;
 
 use crate::{
-    driver::would_fail_again,
+    driver::is_permanent_error,
     error::Error,
     identity::Identity,
     opening::{self, Opened, StoreLocation},
@@ -95,7 +95,7 @@ fn rejected_unchanged(dir: &TempDir, cause: &str) -> Error {
 fn assert_unsupported(dir: &TempDir, cause: &str) {
     let error = rejected_unchanged(dir, cause);
     assert!(matches!(error, Error::Store(StoreError::Unsupported { .. })), "{error:?}");
-    assert!(would_fail_again(&error));
+    assert!(is_permanent_error(&error));
 }
 
 #[test]

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use quorate_types::NodeId;
 
-/// The most bytes that are kept. Beyond it the learner finishes the snapshot, and then fetches what has changed since.
+/// Maximum backlog size in bytes. Beyond it the learner finishes the snapshot, and then fetches what has changed since.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
-/// About what an operation takes besides its bytes.
+/// Approximate memory overhead of an operation, in bytes.
 const OVERHEAD: usize = 128;
 
 /// An operation as the group delivered it.
@@ -35,7 +35,7 @@ impl Backlog {
         self.operations.push(Ordered { from, head, content });
     }
 
-    /// An operation cannot be kept, which makes all of them useless.
+    /// Records a missing operation, which invalidates the backlog.
     pub(super) fn miss(&mut self) {
         self.has_gap = true;
         self.operations = Vec::new();

@@ -42,7 +42,7 @@ pub(super) struct Download {
     pub(super) pace: Pace,
     /// When the outstanding request times out.
     pub(super) deadline: Option<Instant>,
-    /// From the place in the order at which the snapshot is taken.
+    /// Starts at the position in the total order at which the snapshot is taken.
     pub(super) backlog: Option<Backlog>,
     pub(super) header: Option<Header>,
     pub(super) received: Received,
@@ -70,7 +70,7 @@ impl Download {
         }
     }
 
-    /// Takes the response to the outstanding request.
+    /// Handles the response to the outstanding request.
     pub(super) fn receive(
         &mut self,
         chunk: Chunk,

@@ -1,6 +1,6 @@
 //! A learner: a member that catches up while the others write. See `docs/internals/replication.md`, "Slow members and learners".
 //!
-//! It requests a snapshot through the group, so it knows the place in the order at which the source takes it. It fetches the
+//! It requests a snapshot through the group, so it knows the position in the total order at which the source takes it. It fetches the
 //! snapshot point to point, adopts it, applies the operations that were ordered meanwhile, and is then in the epoch.
 
 mod backlog;
@@ -159,7 +159,7 @@ fn ring_timeout(download: &Download) -> Duration {
 }
 
 impl Replica {
-    /// How far this replica has come, while it is a learner.
+    /// The catch-up progress, while this replica is a learner.
     #[must_use]
     pub fn catch_up_progress(&self) -> Option<Progress> {
         let Phase::Learning(learner) = &self.phase else { return None };
@@ -301,7 +301,7 @@ impl Replica {
         self.flush();
     }
 
-    /// A response, which came either way. One that cannot be decoded ends in a timeout.
+    /// Handles a response from either route. One that cannot be decoded ends in a timeout.
     pub(super) fn fetched(&mut self, now: Instant, response: Bytes) {
         let Ok(Response { transfer, chunk }) = Response::decode(response) else {
             return self.stats.messages_malformed += 1;
@@ -341,12 +341,12 @@ impl Replica {
         learner.sources.failed();
         tracing::warn!(node = %self.settings.node, source = %download.source, cause, next_is_direct = learner.route.is_direct(), "a snapshot transfer failed");
         if learner.failures >= FAILURES_MAX {
-            self.give_up_learning(now, "no member serves a snapshot");
+            self.abort_learning(now, "no member serves a snapshot");
         }
     }
 
     /// Schedules the request for a round. Until then the replica stays a learner, so that its node keeps its HA lease.
-    fn give_up_learning(&mut self, now: Instant, problem: &str) {
+    fn abort_learning(&mut self, now: Instant, problem: &str) {
         tracing::error!(node = %self.settings.node, problem, "cannot catch up");
         if let Phase::Learning(learner) = &mut self.phase {
             learner.leaves_at = Some(now + self.settings.rejoin_delay);
@@ -386,7 +386,7 @@ impl Replica {
         let Phase::Learning(learner) = &mut self.phase else { return };
         learner.diverged = true;
         if std::mem::replace(&mut learner.compares_all, true) {
-            self.give_up_learning(now, "a full snapshot failed too");
+            self.abort_learning(now, "a full snapshot failed too");
         }
     }
 
