@@ -33,7 +33,7 @@ const BACKLOG: i32 = 1024;
 /// The result of an `accept`.
 pub type Accepted = io::Result<(TcpStream, SocketAddr)>;
 
-/// Follows the floating address and the host's addresses that `setting` selects, and passes on their connections.
+/// Follows the floating address and the host's addresses that `setting` selects, and forwards their connections.
 ///
 /// `own` is bound already. An invalid floating address changes nothing.
 pub async fn listen(
@@ -114,7 +114,7 @@ async fn serve(address: SocketAddr, connections: &mpsc::Sender<Accepted>) {
     let listener = loop {
         match bind(address) {
             Ok(listener) => break listener,
-            // `::1` is a default, so a kernel without IPv6 is no fault.
+            // `::1` is a default, so a kernel without IPv6 is not an error.
             Err(error)
                 if address.ip() == Ipv6Addr::LOCALHOST
                     && error.raw_os_error() == Some(Errno::EAFNOSUPPORT as i32) =>

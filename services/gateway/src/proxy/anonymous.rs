@@ -1,4 +1,4 @@
-//! Bounds on what a client costs before it has logged in.
+//! Resource limits for unauthenticated requests.
 //!
 //! A request that needs no credentials is read in full, within a size limit and a deadline, before any service sees it.
 

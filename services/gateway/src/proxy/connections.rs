@@ -7,7 +7,7 @@
 //! | members | after a handshake with a certificate of the cluster's CA | address |
 //!
 //! A full pool never rejects: it evicts from its largest group, idle and old connections first. So the port always accepts, and
-//! the client that holds the most connections pays for the new one.
+//! the client that holds the most connections loses one to make room.
 
 use std::{
     collections::BTreeMap,

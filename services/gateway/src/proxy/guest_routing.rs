@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_guest_is_found_in_whatever_pieces_the_request_comes_and_nothing_of_it_is_lost() {
+    async fn the_vmid_is_found_however_the_request_is_split_and_the_body_is_unchanged() {
         let digest = "x".repeat(3000);
         let request = SetConfigRequest { vmid: 999_999_999, digest, ..SetConfigRequest::default() };
         let whole = framed(&request.encode_to_vec());
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_short_request_is_not_waited_for_longer_than_it_is() {
+    async fn peeking_does_not_wait_beyond_a_short_first_message() {
         let whole = framed(&GetStatusRequest { vmid: 100, ..GetStatusRequest::default() }.encode_to_vec());
         let open = stream::iter([Ok::<_, std::io::Error>(Bytes::from(whole))]).chain(stream::pending());
         assert_eq!(peek_vmid(AxumBody::from_stream(open)).await.0, 100);

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_of_another_machine_is_named_as_such() {
+    async fn an_address_of_another_host_is_reported_as_not_local() {
         let address = "192.0.2.1:8006".parse().unwrap();
         let error = bind(address, Port::Gateway, Path::new("node.toml")).await.unwrap_err();
         assert!(matches!(error, PortError::NotLocal { .. }), "{error}");

@@ -62,8 +62,8 @@ pub(crate) fn prepare(mut request: Request<Body>, caller: &str) -> Request<Body>
     // gRPC-Web may have come over HTTP/1.1.
     *request.version_mut() = http::Version::HTTP_2;
     let headers = request.headers_mut();
-    for ours in [header::AUTHORIZATION, header::COOKIE, header::HOST, header::CONNECTION] {
-        headers.remove(ours);
+    for name in [header::AUTHORIZATION, header::COOKIE, header::HOST, header::CONNECTION] {
+        headers.remove(name);
     }
     headers.remove(CALLER_HEADER);
     headers.remove(ACCESS_HEADER);
@@ -81,13 +81,13 @@ pub(crate) fn prepare(mut request: Request<Body>, caller: &str) -> Request<Body>
 }
 
 fn unreachable(daemons: &Daemons, daemon: &'static str, error: BoxError) -> Error {
-    let why = Status::from_error(error);
-    match why.code() {
+    let cause = Status::from_error(error);
+    match cause.code() {
         Code::DeadlineExceeded => {
             let message = unavailable::timed_out(daemons.root(), daemon);
             Error::DaemonTimeout { daemon, message }
         }
-        _ => Error::Upstream(unavailable::status(daemons.root(), daemon, why.message())),
+        _ => Error::Upstream(unavailable::status(daemons.root(), daemon, cause.message())),
     }
 }
 
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_has_a_little_less_time_than_the_caller_gives() {
+    fn the_forwarded_deadline_is_slightly_shorter_than_the_original() {
         let request = Request::builder().uri("/a/b").header(GRPC_TIMEOUT, "2S").body(Body::empty()).unwrap();
         assert_eq!(prepare(request, "").headers()[GRPC_TIMEOUT], "1800000u");
     }

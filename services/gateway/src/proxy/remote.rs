@@ -156,8 +156,8 @@ impl Peers {
         let mut request = local::prepare(request, "");
         let headers = request.headers_mut();
         // The other gateway must see a call from a member, not from a browser.
-        for ours in [NODE_HEADER, BEHALF_HEADER, "origin", "sec-fetch-site"] {
-            headers.remove(ours);
+        for name in [NODE_HEADER, BEHALF_HEADER, "origin", "sec-fetch-site"] {
+            headers.remove(name);
         }
         if matches!(caller, Caller::User { .. }) {
             // Without the header the other gateway would grant the call this node's own, higher privileges.
@@ -171,10 +171,10 @@ impl Peers {
         }
         let response = channel.oneshot(request).await.map_err(|error| {
             self.evict(node);
-            let why = Status::from_error(error);
-            match why.code() {
-                Code::DeadlineExceeded => Error::Upstream(why),
-                _ => unreachable(node, why.message()),
+            let cause = Status::from_error(error);
+            match cause.code() {
+                Code::DeadlineExceeded => Error::Upstream(cause),
+                _ => unreachable(node, cause.message()),
             }
         })?;
         if matches!(caller, Caller::User { .. }) && is_rejected_by_rule(&response) {
@@ -208,7 +208,7 @@ impl Peers {
         let link = listed.addresses.values().next().map(String::as_str);
         let connected =
             peer::connect_to_member(&self.node.identity.current(), published, link, CONNECT_TIMEOUT).await;
-        connected.map_err(|why| unreachable(node, &why))
+        connected.map_err(|cause| unreachable(node, &cause))
     }
 }
 
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_gateway_learns_for_whom_a_call_is() {
+    fn the_behalf_header_carries_the_user_and_the_role() {
         let parse = |text: &str| {
             let name = HeaderName::from_static(BEHALF_HEADER);
             on_behalf(&HeaderMap::from_iter([(name, text.parse().unwrap())]))

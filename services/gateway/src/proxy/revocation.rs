@@ -16,7 +16,7 @@ use crate::auth::sessions::SESSIONS;
 /// The files that determine permissions.
 const FILES: [&str; 5] = [USER_CFG, TOKEN_CFG, TFA_CFG, DOMAINS_CFG, SESSIONS];
 /// The shortest time between two checks of one call, which bounds the cost of a burst of changes.
-const PAUSE: Duration = Duration::from_millis(50);
+const RECHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Follows the changes of [`FILES`] until it is dropped.
 pub(super) struct Revocations {
@@ -37,7 +37,7 @@ impl Revocations {
                     && (batch.resync || !batch.changes.is_empty())
                 {
                     sender.send_replace(());
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RECHECK_INTERVAL_MIN).await;
                 }
             }
         });

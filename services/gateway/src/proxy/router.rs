@@ -59,7 +59,7 @@ use crate::{
 /// The header in which root or a member names the user for whom it acts. It is for logs and grants nothing.
 const USER_HEADER: &str = "quorate-user";
 /// How long the permissions that were read at the start of a call are used without reading them again.
-const FRESH: Duration = Duration::from_millis(100);
+const PERMISSIONS_TTL: Duration = Duration::from_millis(100);
 
 /// The service behind the Unix socket and the TLS port. Cheap to clone.
 #[derive(Clone)]
@@ -279,7 +279,7 @@ impl ProxyState {
         required.look_up(&self.store).await?;
         let required = call.requirements.get_or_init(|| required);
         // The client may have held its request back, and lost a privilege meanwhile.
-        if call.began.elapsed() > FRESH {
+        if call.began.elapsed() > PERMISSIONS_TTL {
             return required.check(&self.current_caller(call).await?, call.name()).map(|()| body);
         }
         required.check(caller, call.name()).map(|()| body)

@@ -276,7 +276,7 @@ fn public_settings() -> Builder<TokioExecutor> {
         .max_concurrent_streams(PUBLIC_STREAMS)
         .initial_connection_window_size(PUBLIC_CONNECTION_WINDOW)
         .initial_stream_window_size(PUBLIC_STREAM_WINDOW)
-        // A page may cancel all its calls at once.
+        // The web UI may cancel all its calls at once.
         .max_pending_accept_reset_streams(PUBLIC_STREAMS as usize)
         .max_header_list_size(PUBLIC_HEADER_LIST);
     settings
