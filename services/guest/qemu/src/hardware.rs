@@ -14,7 +14,7 @@ use quorate_formats::guest::{VmConfig, state_disk::TPM};
 use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 
-use crate::error::Error;
+use crate::{error::Error, state_file};
 
 /// The file's name.
 pub const FILE: &str = "hardware.json";
@@ -84,8 +84,9 @@ impl Hardware {
         AtomicWrite::new().no_sync().write(&path, text).map_err(Error::file(path))
     }
 
-    pub(crate) fn load(directory: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(directory.join(FILE)).ok()?).ok()
+    pub(crate) async fn load(directory: &Path) -> Option<Self> {
+        let consequence = "restart the VM, which has no guest agent, hot plug or hook script until then";
+        state_file::load(&directory.join(FILE), consequence).await
     }
 }
 
@@ -93,14 +94,14 @@ impl Hardware {
 mod tests {
     use super::*;
 
-    #[test]
-    fn version_1_is_read_and_written_unchanged() {
+    #[tokio::test]
+    async fn version_1_is_read_and_written_unchanged() {
         let text = r#"{"format_version":1,"machine":"pc-q35-10.0+pve1","cpu":"qemu64","host_mtus":[[0,1500]],"balloon":[128,256,1000],"transient_drives":["scsi1"],"has_tpm":true,"has_agent":true,"freezes":false}"#;
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(Hardware::load(directory.path()), None);
+        assert_eq!(Hardware::load(directory.path()).await, None);
         std::fs::write(directory.path().join(FILE), text).unwrap();
 
-        let hardware = Hardware::load(directory.path()).unwrap();
+        let hardware = Hardware::load(directory.path()).await.unwrap();
         hardware.save(directory.path()).unwrap();
 
         assert_eq!(hardware.running().host_mtus[&0], 1500);

@@ -50,6 +50,7 @@ pub mod passthrough;
 pub mod plan;
 pub mod qmp;
 pub mod replication;
+mod state_file;
 mod tpm;
 mod virtiofs;
 pub mod vm;

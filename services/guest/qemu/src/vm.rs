@@ -32,6 +32,7 @@ use crate::{
     hardware::Hardware,
     qmp::{self, Qmp, QmpError},
     replication::{self, Replication},
+    state_file,
 };
 
 /// Timeout of commands that normally take microseconds.
@@ -127,6 +128,9 @@ impl Vm {
         process: Process,
         run_state: RunState,
     ) -> Result<Self, QmpError> {
+        // First, so that waiting for a descriptor holds no others.
+        let hardware = Hardware::load(&directory).await;
+        let replication = replication::State::load(&directory).await;
         let files = RuntimeFiles(&directory);
         let qmp = Qmp::connect(&files.qmp()).await?;
         let unfinished = qmp.close_on_drop();
@@ -134,7 +138,7 @@ impl Vm {
         let unfinished = [unfinished, oob.close_on_drop()];
         let vm = Self {
             vmid,
-            replication: Replication::load(&directory, &qmp),
+            replication: Replication::new(&directory, replication, &qmp),
             process,
             qmp,
             oob,
@@ -142,7 +146,7 @@ impl Vm {
             consoles: Slots::default(),
             agent: tokio::sync::Mutex::new(()),
             syncing: Mutex::default(),
-            hardware: Mutex::new(Hardware::load(&directory)),
+            hardware: Mutex::new(hardware),
             run_state: Mutex::new(run_state),
             status: Mutex::default(),
             exit_expected: AtomicBool::new(false),
@@ -380,14 +384,9 @@ pub(crate) fn save_run_state(directory: &std::path::Path, run_state: &RunState) 
 }
 
 /// Reads the run state; the default if it is missing or invalid.
-pub fn load_run_state(directory: &std::path::Path) -> RunState {
+pub async fn load_run_state(directory: &Path) -> RunState {
     let path = directory.join(RUN_STATE_FILE);
-    std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)).unwrap_or_else(|error| {
-        if error.kind() != std::io::ErrorKind::NotFound {
-            tracing::error!(path = %path.display(), %error, "cannot read the VM's run state; an interrupted operation is not undone");
-        }
-        RunState::default()
-    })
+    state_file::load(&path, "an interrupted operation of the VM is not undone").await.unwrap_or_default()
 }
 
 /// Kills a VM so that it writes nothing more, and records the cause for the log.

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::{process::Command, time::timeout};
 
-use crate::{launch::START_TIMEOUT, leftover, vm::tail};
+use crate::{launch::START_TIMEOUT, leftover, state_file, vm::tail};
 
 const PROGRAM: &str = "qemu-storage-daemon";
 /// The file with the [`Description`].
@@ -123,7 +123,7 @@ impl Export {
             return None;
         };
         let description =
-            fs::read(directory.join(FILE)).ok().and_then(|text| serde_json::from_slice(&text).ok());
+            state_file::load(&directory.join(FILE), "the replica's export counts as failed").await;
         Some(Self { description, process, directory: directory.to_owned() })
     }
 

@@ -21,7 +21,7 @@ pub mod watchdog;
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -42,7 +42,7 @@ use tokio::sync::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{error::Error, qmp::Qmp, vm::Vm};
+use crate::{error::Error, qmp::Qmp, state_file, vm::Vm};
 
 /// The file with [`State`]. It is separate from the run state, which an earlier release would rewrite without it.
 pub const FILE: &str = "replication.json";
@@ -106,16 +106,8 @@ impl State {
     }
 
     /// A VM whose file is unreadable counts as not replicated, which makes its replica stale.
-    fn load(directory: &Path) -> Option<Self> {
-        let path = directory.join(FILE);
-        match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-            Ok(state) => Some(state),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => {
-                tracing::error!(path = %path.display(), %error, "cannot read the VM's state of replication; restart the VM");
-                None
-            }
-        }
+    pub(crate) async fn load(directory: &Path) -> Option<Self> {
+        state_file::load(&directory.join(FILE), "restart the VM, whose replica becomes stale").await
     }
 
     pub(crate) fn save(&self, directory: &Path) -> Result<(), Error> {
@@ -130,8 +122,7 @@ impl State {
 }
 
 impl Replication {
-    pub(crate) fn load(directory: &Path, qmp: &Qmp) -> Self {
-        let state = State::load(directory);
+    pub(crate) fn new(directory: &Path, state: Option<State>, qmp: &Qmp) -> Self {
         let unknown = Failures { may_be_missed: true, ..Failures::default() };
         Self {
             directory: directory.to_owned(),

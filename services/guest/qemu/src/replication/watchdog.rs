@@ -71,8 +71,8 @@ async fn disconnect(vm: &Vm) {
 ///
 /// A probe of an earlier guestd blocks the main loop while the replica stalls, and a new session cannot enable `yank` without
 /// that loop.
-pub fn disconnect_hung(directory: &Path, pid: u32) -> Result<bool, Error> {
-    let Some(state) = State::load(directory) else { return Ok(false) };
+pub async fn disconnect_hung(directory: &Path, pid: u32) -> Result<bool, Error> {
+    let Some(state) = State::load(directory).await else { return Ok(false) };
     let Some(export) = state.export.clone() else { return Ok(false) };
     let host = quorate_daemon::scoped::ip_of(&export.host).map(|ip| IpAddr::to_canonical(&ip));
     let is_export = |peer: SocketAddr| peer.port() == export.port && Some(peer.ip().to_canonical()) == host;

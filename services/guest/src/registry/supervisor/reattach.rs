@@ -49,7 +49,7 @@ pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
         if !attach(guests, vmid, &directory).await
             && let Some(process) = find_process(&directory).await
         {
-            let run_state = vm::load_run_state(&directory);
+            let run_state = vm::load_run_state(&directory).await;
             let hung = Arc::new(HungVm { vmid, directory, process, run_state });
             guests.vms.set_hung(vmid, Some(hung.clone()));
             tokio::spawn(retry_attach(guests.clone(), hung));
@@ -63,7 +63,7 @@ pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
 async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
     let Some(process) = find_process(directory).await else {
         if has_pid_file(directory) {
-            if vm::load_run_state(directory).incoming.is_none() {
+            if vm::load_run_state(directory).await.incoming.is_none() {
                 let output = vm::stderr(directory).lines().last().map(|line| format!(": {line}"));
                 let output = output.unwrap_or_default();
                 let failure = format!("QEMU exited while guestd was not running{output}");
@@ -77,7 +77,7 @@ async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
         return true;
     };
     let pid = process.pid();
-    let run_state = vm::load_run_state(directory);
+    let run_state = vm::load_run_state(directory).await;
     if run_state.starting {
         tracing::warn!(
             vmid = vmid.get(),
@@ -115,7 +115,7 @@ async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
         Err(error) => {
             let error = quorate_daemon::telemetry::chain(&error);
             tracing::error!(vmid = vmid.get(), pid, error, "QEMU is running but not responding");
-            match watchdog::disconnect_hung(directory, pid) {
+            match watchdog::disconnect_hung(directory, pid).await {
                 Ok(false) => {}
                 Ok(true) => {
                     tracing::warn!(vmid = vmid.get(), "disconnected the replica, which may have stalled")
