@@ -9,7 +9,7 @@ use guestd_qemu::{
 };
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::{client::deadline, clock::now, telemetry::chain};
-use quorate_formats::{paths, replication::Mode};
+use quorate_formats::{guest::start_timeout, paths, replication::Mode};
 use quorate_proto::guest::v1::{StartRequest, guest_service_client::GuestServiceClient};
 use quorate_types::{GuestKind, Vmid};
 use replication_core::{
@@ -38,7 +38,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);
 /// The same after a copy, which its disk may still have in its cache.
 const FIRST_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Deadline of the start on the new primary after a handover.
+/// Deadline of the start on the new primary after a handover, for a small VM.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Executes any action but those that end a round.
@@ -159,19 +159,20 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
     let message = format!("its disks on node '{}' have failed; it was moved to node '{target}'", guests.node);
     step.driver.announce(guests, Priority::Error, &message);
     if let Some(vm) = step.vm.filter(|_| step.intent == Intent::Run) {
-        tokio::spawn(start_elsewhere(guests.shared(), vm.clone(), target.clone()));
+        let limit = START_TIMEOUT + start_timeout::extra(&loaded.config);
+        tokio::spawn(start_elsewhere(guests.shared(), vm.clone(), target.clone(), limit));
     }
     Ok(())
 }
 
-async fn start_elsewhere(guests: Arc<Guests>, vm: Arc<Vm>, node: String) {
+async fn start_elsewhere(guests: Arc<Guests>, vm: Arc<Vm>, node: String, limit: Duration) {
     let vmid: Vmid = vm.vmid;
     vm.cleaned_up.cancelled().await;
     let started = async {
         if crate::ha::state_of(&guests, vmid).await?.is_managed {
             return Ok(());
         }
-        let request = deadline(StartRequest { vmid: vmid.get(), ..StartRequest::default() }, START_TIMEOUT);
+        let request = deadline(StartRequest { vmid: vmid.get(), ..StartRequest::default() }, limit);
         let started = GuestServiceClient::new(peer::channel(&guests, &node)?).start(request).await;
         started.map(drop).map_err(|status| super::peer_error(vmid, &node, status))
     };
