@@ -46,6 +46,8 @@ pub(crate) const VOLUMES: &str = "volumes";
 pub(crate) const MEMORY_FD: &str = "memory-lent";
 /// Timeout of each step of connection setup.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay after a failed `accept`.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The source's end of a migration's tunnel.
 #[derive(Clone)]
@@ -71,7 +73,11 @@ pub(crate) fn listen(
 ) -> io::Result<()> {
     let listener = GuestSocket::bind(socket)?;
     tokio::spawn(async move {
-        while let Some(Ok(qemu)) = closed.run_until_cancelled(listener.accept()).await {
+        while let Some(accepted) = closed.run_until_cancelled(listener.accept()).await {
+            let qemu = match accepted {
+                Ok(qemu) => qemu,
+                Err(error) => return on_error(format!("cannot accept QEMU's connection: {error}")),
+            };
             let (tunnel_client, closed, on_error) = (tunnel_client.clone(), closed.clone(), on_error.clone());
             tokio::spawn(async move {
                 let result =
@@ -177,7 +183,16 @@ pub(crate) async fn accept(
     let listener = bind(address).await?;
     let bound = SocketAddr::new(address.ip, listener.local_addr()?.port());
     tokio::spawn(async move {
-        while let Some(Ok((stream, from))) = closed.run_until_cancelled(listener.accept()).await {
+        while let Some(accepted) = closed.run_until_cancelled(listener.accept()).await {
+            let (stream, from) = match accepted {
+                Ok(connection) => connection,
+                // A client that has already disconnected, or a shortage of descriptors.
+                Err(error) => {
+                    tracing::warn!(%bound, %error, "cannot accept a migration tunnel connection; retrying");
+                    closed.run_until_cancelled(tokio::time::sleep(ACCEPT_RETRY_DELAY)).await;
+                    continue;
+                }
+            };
             let (server, closed) = (server.clone(), closed.clone());
             tokio::spawn(async move {
                 if let Some(Err(error)) = closed.run_until_cancelled(incoming(server, stream)).await {
@@ -335,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_are_never_taken_in_clear_and_memory_only_where_that_was_asked_for() {
+    fn cleartext_is_accepted_only_for_the_memory_of_an_insecure_migration() {
         for insecure in [false, true] {
             assert!(admits(insecure, &line("disks", SECRET), Transport::Tls));
             assert!(!admits(insecure, &line("disks", SECRET), Transport::Plain));
