@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// How long all nodes together may take: each has ten seconds, and five to be reached.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// This many nodes with the same finding share one line.
 const MERGED_MIN: usize = 3;
 
@@ -63,7 +63,7 @@ pub(crate) struct Args {
 /// The document of `pvecm doctor -o json`.
 #[derive(Debug, Serialize)]
 struct Document {
-    /// The nodes that answered, by name.
+    /// The nodes that responded, by name.
     nodes: Vec<Node>,
     findings: Vec<Found>,
     warnings: Vec<Found>,
@@ -71,7 +71,7 @@ struct Document {
     muted: Vec<Found>,
 }
 
-/// A node that answered.
+/// A node that responded.
 #[derive(Debug, Serialize)]
 struct Node {
     name: String,
@@ -105,17 +105,17 @@ impl From<NodeFacts> for Node {
 }
 
 impl From<ExamineClusterResponse> for Document {
-    fn from(mut answer: ExamineClusterResponse) -> Self {
+    fn from(mut response: ExamineClusterResponse) -> Self {
         // Earlier releases send no severity.
-        answer.warnings.iter_mut().for_each(|warning| warning.set_severity(Severity::Warning));
-        let nodes = answer.nodes.into_iter().map(Node::from).collect();
+        response.warnings.iter_mut().for_each(|warning| warning.set_severity(Severity::Warning));
+        let nodes = response.nodes.into_iter().map(Node::from).collect();
         let found = |list: Vec<Finding>| list.into_iter().map(Found::from).collect();
         Self {
             nodes,
-            findings: found(answer.findings),
-            warnings: found(answer.warnings),
-            notes: found(answer.notes),
-            muted: found(answer.muted),
+            findings: found(response.findings),
+            warnings: found(response.warnings),
+            notes: found(response.notes),
+            muted: found(response.muted),
         }
     }
 }
@@ -128,7 +128,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     };
     let corosync_conf = args.conf.as_ref().map(read).transpose()?.unwrap_or_default();
     let mut request = Request::new(ExamineClusterRequest { corosync_conf });
-    request.set_timeout(client.timeout_or(PATIENCE));
+    request.set_timeout(client.timeout_or(TIMEOUT));
     let document = Document::from(match client.diagnostics().examine_cluster(request).await {
         Ok(response) => response.into_inner(),
         Err(status) => clusterd_down(&status).ok_or_else(|| client.failure()(status))?,
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_finding_is_told_with_node_reason_and_way_out() {
+    fn a_finding_is_printed_with_its_node_reason_and_remedy() {
         let finding = Finding {
             id: "DISK_FULL".into(),
             node: "hp1".into(),

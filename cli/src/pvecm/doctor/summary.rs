@@ -6,9 +6,9 @@ use crate::output::printable;
 /// A report with more nodes or findings is summarized.
 const NODES_MAX: usize = 8;
 const FINDINGS_MAX: usize = 50;
-/// The height of a screen.
-const LINES_MAX: usize = 24;
-/// IDs that get an example and its remedy, in three lines each.
+const SCREEN_ROWS: usize = 24;
+const SCREEN_COLUMNS: usize = 80;
+/// IDs that get an example and its remedy, if the screen has room.
 const EXAMPLES_MAX: usize = 6;
 const NAMES_MAX: usize = 5;
 /// A longer reason loses its middle, which is usually a list of guests or volumes.
@@ -26,22 +26,35 @@ pub(super) fn text(document: &Document) -> Option<String> {
     let versions = names(nodes.iter().map(|node| node.version.as_str()));
     let head = format!("{} node(s) responded, {quorate} with quorum; version {versions}\n", nodes.len());
     let complete = [head.as_str(), &details(document), &totals(document)].concat();
-    if complete.lines().count() <= LINES_MAX && all().all(|found| found.reason.len() <= REASON_CHARS_MAX) {
+    if rows(&complete) <= SCREEN_ROWS && all().all(|found| found.reason.len() <= REASON_CHARS_MAX) {
         return Some(complete);
     }
-    let (mut examples, mut others) = (Vec::new(), Vec::new());
+    let (mut titles, mut examples) = (Vec::new(), Vec::new());
     for (kind, list) in lists {
         for group in group_by(list, |found| &found.id) {
             let title = format!("{kind}[{}] x{}", printable(&group[0].id), group.len());
             if examples.len() < EXAMPLES_MAX && kind != "muted" {
                 examples.push(example(&title, &group));
-            } else {
-                others.push(title);
             }
+            titles.push(title);
         }
     }
-    examples.extend((!others.is_empty()).then(|| others.join(", ") + "\n"));
-    Some(format!("{head}\n{}{}'pvecm doctor --all' lists each one\n", examples.concat(), totals(document)))
+    // Every ID is named, and the first has an example, even if that takes more than a screen.
+    loop {
+        let others = &titles[examples.len()..];
+        let others = if others.is_empty() { String::new() } else { others.join(", ") + "\n" };
+        let (shown, totals) = (examples.concat(), totals(document));
+        let text = format!("{head}\n{shown}{others}{totals}'pvecm doctor --all' lists each one\n");
+        if rows(&text) <= SCREEN_ROWS || examples.len() <= 1 {
+            return Some(text);
+        }
+        examples.pop();
+    }
+}
+
+/// The height of a text whose long lines wrap.
+fn rows(text: &str) -> usize {
+    text.lines().map(|line| line.chars().count().div_ceil(SCREEN_COLUMNS).max(1)).sum()
 }
 
 fn example(title: &str, group: &[&Found]) -> String {
@@ -77,11 +90,15 @@ mod tests {
 
     /// The findings have distinct reasons, and these many IDs.
     fn report(nodes: usize, findings: usize, ids: usize) -> Option<String> {
+        report_with_remedy(nodes, findings, ids, "remedy")
+    }
+
+    fn report_with_remedy(nodes: usize, findings: usize, ids: usize, remedy: &str) -> Option<String> {
         let finding = |index| Finding {
             id: format!("ID{}", index % ids),
             node: format!("n{}", index % nodes),
             reason: format!("cause {index}"),
-            way_out: "remedy".into(),
+            way_out: remedy.into(),
             ..Finding::default()
         };
         let findings = (0..findings).map(finding).collect();
@@ -92,12 +109,20 @@ mod tests {
     #[test]
     fn a_large_report_fits_on_a_screen_and_names_every_id() {
         let text = report(32, 992, 31).unwrap();
-        assert_eq!(text.lines().count(), LINES_MAX, "{text}");
+        assert_eq!(rows(&text), 23, "{text}");
         assert!((0..31).all(|id| text.contains(&format!("error[ID{id}] x32"))), "{text}");
         assert!(
             text.contains(" on n0, n31, n30, n29, n28 and 27 more, such as\n  n0: cause 0\n  remedy\n"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn wrapped_lines_leave_room_for_fewer_examples() {
+        let remedy = "x".repeat(200);
+        let text = report_with_remedy(32, 5, 5, &remedy).unwrap();
+        assert_eq!((text.matches(&remedy).count(), rows(&text)), (3, 21), "{text}");
+        assert!(text.contains("\nerror[ID3] x1, error[ID4] x1\n"), "{text}");
     }
 
     #[test]

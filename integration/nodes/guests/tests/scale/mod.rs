@@ -30,7 +30,8 @@ const MEMORY_MIB_MAX: f64 = 150.0;
 const RECOVERY_MAX: Duration = Duration::from_secs(30);
 const FAILURES: usize = 5;
 const RING_NICE: i32 = -15;
-const SCREEN_LINES: usize = 24;
+const SCREEN_ROWS: usize = 24;
+const SCREEN_COLUMNS: usize = 80;
 /// Deadline of a step. All nodes share one host.
 const STEP: Duration = Duration::from_secs(600);
 
@@ -203,8 +204,9 @@ impl Cluster {
         let report = cli::pvecm(survivors[0], &["doctor"]).await.out;
         println!("{report}");
         assert!(report.contains(victims[0].name()), "doctor misses the failure");
+        let rows = report.lines().map(|line| line.chars().count().div_ceil(SCREEN_COLUMNS).max(1));
         // Doctor lists every finding of a small cluster.
-        assert!(nodes.len() <= 8 || report.lines().count() <= SCREEN_LINES);
+        assert!(nodes.len() <= 8 || rows.sum::<usize>() <= SCREEN_ROWS);
 
         for victim in victims {
             victim.start().await.expect("the node starts");
