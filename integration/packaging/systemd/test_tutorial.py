@@ -33,6 +33,8 @@ class Containers(Tutorial):
         self.back_up_the_vm()
         self.check_a_replicated_vm(*self.nodes[:2])
         self.fail_over()
+        self.edit_corosync_conf()
+        self.separate_the_third_node()
         self.check_the_journals()
         self.check_that_a_tighter_sandbox_is_noticed(self.nodes[1])
 
@@ -65,6 +67,32 @@ class Containers(Tutorial):
         write(second, 2)
         assert_holds(first, 2)
         second.sh("qm stop 300; qm destroy 300")
+
+    def edit_corosync_conf(self):
+        """As in docs/guide/edit-corosync-conf.md. The daemons must be able to write the local copy."""
+        edit = "sed 's/config_version: .*/config_version: 40/' /etc/pve/corosync.conf >/root/corosync.conf.new"
+        self.nodes[0].sh(f"{edit}; pvecm cfg put corosync.conf /root/corosync.conf.new")
+        for node in self.nodes:
+            node.wait_for("grep 'config_version: 40' /etc/corosync/corosync.conf")
+
+    def separate_the_third_node(self):
+        """As in docs/guide/remove-node.md. The VM keeps running, and both sides are writable afterwards."""
+        first, second, third = self.nodes
+        key = first.sh("sha256sum /etc/corosync/authkey")
+        first.sh("pvecm evacuate hp3")
+        (owner,) = [node for node in (first, second) if re.search(r"100 .* running", node.sh("qm list"))]
+        pid = owner.sh("cat /run/quorate/guests/100/pid")
+        third.sh("pvecm separate --yes; ls /var/lib/quorate/before-separation-*.tar")
+        first.wait_for("pvecm status | grep -E 'Nodes: +2$'")
+        first.sh("pvecm delnode hp3")
+        for node in (first, second):
+            node.wait_for(f"test \"$(sha256sum /etc/corosync/authkey)\" != '{key.strip()}'")
+        for node in (first, third):
+            node.wait_for(f"echo {node.name} >/etc/pve/writer")
+        second.wait_for("grep -x hp1 /etc/pve/writer")
+        self.assertEqual(third.sh("cat /etc/pve/writer; test ! -e /etc/corosync/corosync.conf"), "hp3\n")
+        self.check_the_vm(owner)
+        self.assertEqual(owner.sh("cat /run/quorate/guests/100/pid"), pid)
 
     def check_the_recommendations(self, node):
         """With a mirror, apt would have installed what these hosts have in advance."""
