@@ -5,6 +5,10 @@
 set -Eeuo pipefail
 nodes="$1" PATH="$2:$PATH" guest="$3"
 shift 3
+fail() { echo "$1" >&2 && exit 1; }
+PATIENCE_SECONDS=600
+# shellcheck source=integration/support/wait.sh
+. "$(dirname "$0")/../../../../support/wait.sh"
 cd "$(mktemp -d)"
 trap 'echo "failed in line $LINENO: $BASH_COMMAND" >&2' ERR
 trap '[ $? = 0 ] || { zpool history -i tank1 | tail -n 40; zpool history -i tank2 | tail -n 40; } >&2' EXIT
@@ -19,13 +23,6 @@ fails() {
     if "${@:2}" >error 2>&1; then return 1; fi
     grep "$1" error || { cat error && return 1; }
 }
-eventually() {
-    for _ in $(seq 150); do
-        if "$@"; then return; fi
-        sleep 2
-    done
-    return 1
-}
 same() { [ "$1" = "$2" ] || { echo "'$1' is not '$2'" >&2 && return 1; }; }
 # The volumes and snapshots of a node whose names match, without the times in them.
 names() { zfs list -H -r -t all -o name "tank$1/data" | sed -En "s/[0-9]{10}/T/; s|.*/data/(.*$2)|\1|p" | sort | xargs; }
@@ -37,7 +34,10 @@ device() {
     return 1
 }
 # holds NODE VOLUME BYTE OFFSET: 64 KiB there are filled with that byte.
-holds() { qemu-io -r -U -f raw -t none -c "read -q -P $3 $4 64k" "$(eventually device "$1" "$2")"; }
+holds() {
+    until_true device "$1" "$2"
+    qemu-io -r -U -f raw -t none -c "read -q -P $3 $4 64k" "$(device "$1" "$2")"
+}
 # write NODE VMID KEY BYTE OFFSET
 write() { same "$(on "$1" qm monitor "$2" "qemu-io -d $3 \"write -q -P $4 $5 64k\"")" ""; }
 run() { on "$1" pvesr schedule-now "$2" --wait; }
@@ -74,7 +74,7 @@ vm() {
     # A live migration sends the difference, and then the writes since its snapshot. Those include zeroes.
     touch "$TMPDIR/hold-$first"
     on 1 qm migrate 100 hp2 --online >migration &
-    eventually test -e "$TMPDIR/held-$first"
+    until_true test -e "$TMPDIR/held-$first"
     write 1 100 scsi0 0 2M
     write 1 100 scsi1 4 2M
     rm "$TMPDIR"/h[oe]ld-$first
@@ -83,7 +83,7 @@ vm() {
     holds 2 $first 1 1M
     holds 2 $first 0 2M
     holds 2 $second 4 2M
-    eventually has_target 100-0 hp1
+    until_true has_target 100-0 hp1
     on 2 qm disk resize 100 scsi1 8M
     write 2 100 scsi1 5 6M
     run 2 100-0
@@ -173,7 +173,7 @@ undone() {
     on 1 pvecm cfg put "$record" state.json
     on 1 pvecm cfg put replication.cfg job
     on 1 pvesr enable 108-0
-    eventually run 1 108-0
+    until_true run 1 108-0
     holds 2 $disk 0 1M
     holds 2 "$(on 2 pvesm list zfs | grep -o "$disk-diverged-[0-9]*")" 5 1M
 
@@ -197,7 +197,7 @@ undone() {
     on 1 pvecm cfg put "$record" state.json
     on 1 pvecm cfg put replication.cfg job
     on 1 pvesr delete 109-0
-    eventually fails 109-0 on 1 pvesr read 109-0
+    until_true fails 109-0 on 1 pvesr read 109-0
     holds 2 vm-109-disk-0 6 1M
 
     # And for a start after the job was deleted by force.
@@ -217,7 +217,7 @@ undone() {
     on 1 pvecm cfg put replication.cfg job
     on 1 pvecm cfg put "$record" state.json
     on 1 pvesr enable 110-0
-    eventually run 1 110-0
+    until_true run 1 110-0
     holds 2 "$(on 2 pvesm list zfs | grep -o "vm-110-disk-0-diverged-[0-9]*")" 7 1M
 
     # A new replica outdates that evidence at once, so the job can become synchronous.
@@ -240,18 +240,18 @@ recovery() {
     on 1 pvesr create-local-job 107-0 hp2 --schedule '2099-01-01 00:00'
     run 1 107-0
     on 1 ha-manager add vm:107
-    eventually eval 'on 2 ha-manager status -o json | tr -d " \n" | grep -q "\"replicas\":\[\"hp2\""'
+    until_true eval 'on 2 ha-manager status -o json | tr -d " \n" | grep -q "\"replicas\":\[\"hp2\""'
     write 1 107 scsi0 2 1M
 
     playground --dir "$nodes" kill hp1
-    eventually eval 'on 2 qm status 107 | grep -q running'
+    until_true eval 'on 2 qm status 107 | grep -q running'
     holds 2 $disk 1 1M
     on 2 pvecm log | grep "vm:107 is recovered from its replica on 'hp2', which is [0-9]* s old"
     write 2 107 scsi0 3 2M
 
     # The former node becomes the replica, and keeps the write that was lost.
     playground --dir "$nodes" start hp1 >/dev/null 2>&1
-    eventually run 2 107-0
+    until_true run 2 107-0
     assert_incremental 2 107-0
     holds 1 $disk 1 1M
     holds 1 $disk 3 2M
@@ -281,7 +281,7 @@ synchronous() {
     # The replica misses a write, and gets it later.
     kill -KILL "$(cat "$nodes/hp2/run/quorate/replicas/106/export.pid")"
     on 1 pvesr disable 106-0
-    eventually is_stale 106
+    until_true is_stale 106
     write 1 106 scsi0 3 1M
     on 1 pvesr enable 106-0
     run 1 106-0
@@ -329,8 +329,8 @@ container() {
     run 2 200-0
     assert_incremental 2 200-0
     on 2 pvesr delete 200-0
-    eventually has_names 1 200 ""
-    eventually has_names 2 200 $volume
+    until_true has_names 1 200 ""
+    until_true has_names 2 200 $volume
 
     # Without a job, a snapshot travels with its limit.
     on 2 pct stop 200
@@ -338,7 +338,7 @@ container() {
     on 2 pct resize 200 rootfs 64M
     echo later >"$(directory 2 $volume)/note"
     on 2 pct migrate 200 hp1
-    eventually has_names 1 200 "$volume $volume@kept"
+    until_true has_names 1 200 "$volume $volume@kept"
     same "$(names 2 200) $(cat "$(directory 1 $volume)/note")" " later"
     on 1 pct rollback 200 kept
     same "$(cat "$(directory 1 $volume)/note")" last
@@ -358,7 +358,7 @@ without_job() {
     on 1 pvesr create-local-job 101-0 hp2
     fails "shares no snapshot" run 1 101-0
     on 1 pvesr delete 101-0
-    eventually eval '! on 1 pvesr list | grep -q 101-0'
+    until_true eval '! on 1 pvesr list | grep -q 101-0'
     same "$(names 1 101), $(names 2 101)" "$disk $disk@kept, $disk"
     zfs destroy tank2/data/$disk
 
@@ -366,10 +366,10 @@ without_job() {
     touch "$TMPDIR/fail-$disk"
     fails "injected failure" on 1 qm migrate 101 hp2 --online --with-local-disks
     rm "$TMPDIR/fail-$disk"
-    eventually has_names 1 101 "$disk $disk@kept"
+    until_true has_names 1 101 "$disk $disk@kept"
     on 1 qm migrate 101 hp2 --online --with-local-disks
     holds 2 $disk 1 1M
-    eventually has_names 2 101 "$disk $disk@kept"
+    until_true has_names 2 101 "$disk $disk@kept"
     same "$(names 1 101)" ""
     on 2 qm stop 101
     on 2 qm migrate 101 hp1
