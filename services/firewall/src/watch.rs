@@ -55,3 +55,49 @@ pub(crate) async fn quorum(root: Root, signals: Signals, shutdown: CancellationT
         signals.quorate.send_if_modified(|known| std::mem::replace(known, is_quorate) != is_quorate);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_proto::config::v1::Entry;
+    use tokio::sync::{mpsc, watch};
+
+    use super::*;
+
+    const OLD: &str = "nodes/hp2/qemu-server/100.conf";
+    const NEW: &str = "nodes/hp1/qemu-server/100.conf";
+
+    fn signals(capacity: usize) -> (Signals, mpsc::Receiver<String>) {
+        let (guest_changed, queue) = mpsc::channel(capacity);
+        let (quorate, is_stale) = (watch::Sender::new(None), watch::Sender::new(false));
+        (Signals { node: "hp1".into(), changed: Arc::default(), guest_changed, quorate, is_stale }, queue)
+    }
+
+    fn change(kind: EntryKind, path: &str, old_path: &str) -> Change {
+        let entry = Entry { path: path.to_owned(), kind: kind.into(), ..Entry::default() };
+        Change { entry: Some(entry), old_path: old_path.to_owned(), ..Change::default() }
+    }
+
+    #[test]
+    fn a_moved_guest_config_is_queued_with_both_paths() {
+        let (signals, mut queue) = signals(2);
+        assert!(!needs_full_read(&signals, &change(EntryKind::File, NEW, OLD)));
+        assert_eq!([queue.try_recv().unwrap(), queue.try_recv().unwrap()], [NEW, OLD]);
+    }
+
+    #[test]
+    fn a_change_that_does_not_fit_into_the_queue_causes_a_full_read() {
+        let (signals, _queue) = signals(1);
+        assert!(needs_full_read(&signals, &change(EntryKind::File, NEW, OLD)));
+        assert!(needs_full_read(&signals, &change(EntryKind::File, NEW, "")));
+    }
+
+    #[test]
+    fn rule_files_and_directories_cause_a_full_read() {
+        let (signals, queue) = signals(2);
+        assert!(needs_full_read(&signals, &change(EntryKind::File, "firewall/100.fw", "")));
+        assert!(needs_full_read(&signals, &change(EntryKind::Directory, "nodes/hp3", "nodes/hp2")));
+        assert!(queue.is_empty());
+    }
+}
