@@ -91,13 +91,20 @@ fn a_second_stall_keeps_the_lease_unless_the_renewal_has_aged_unsent() {
 
 #[test]
 fn a_learner_keeps_its_guest_for_longer_than_a_lease_unless_it_does_not_touch() {
-    let run =
-        |delay, mutation| stall::run_learner(Duration::from_millis(delay), Duration::from_secs(25), mutation);
+    let run = |delay, mutation| {
+        stall::run_learner(Duration::from_millis(delay), Duration::from_secs(25), 0, mutation)
+    };
     for delay in [0, 1000] {
         let report = run(delay, None);
         assert_eq!((report.violation, report.services.fences), (None, 0));
     }
     assert!(run(0, Some(Mutation::NoTouch)).violation.is_some());
+}
+
+#[test]
+fn a_learner_keeps_its_guest_with_a_status_file_of_several_pieces() {
+    let report = stall::run_learner(Duration::ZERO, Duration::from_secs(25), 600_000, None);
+    assert_eq!((report.violation, report.services.fences), (None, 0));
 }
 
 /// Fails unless even the quick sweep has a case for each of the three nodes at each of these steps.

@@ -6,12 +6,14 @@ mod clients;
 mod cluster;
 pub(crate) mod disk;
 mod fault;
+mod learner;
 
 use std::{fs, time::Duration};
 
 use cluster_tests::{Lab, cli, networks, wait};
 use faults::lab::filter;
 use playground::{Mode, Node, Setup};
+use quorate_formats::ha::local_lease::LEASE_MIN;
 
 use self::{
     cluster::{Cluster, NEWCOMER, Outcome, SICK},
@@ -47,6 +49,19 @@ async fn a_sick_node_neither_kills_the_guests_of_the_others_nor_stalls_their_wri
         outcomes.push(cluster.suffer(fault, Duration::from_secs(4)).await);
     }
     assert_writes_within(LOADED_BOUND, &outcomes);
+}
+
+/// The tree is larger than what a learner fetches ahead of its disk, and the status file is larger than a message.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_learner_with_a_large_ha_status_keeps_its_guest_for_longer_than_a_lease() {
+    let Some(cluster) = Cluster::start(20).await else { return };
+    let learner = cluster.node(2);
+    learner::pad_ha_status(learner, 300_000).await;
+
+    learner::catch_up_slowly(learner, [cluster.node(1), cluster.node(SICK)], LEASE_MIN * 3 / 2).await;
+
+    cluster::in_sync(learner).await;
+    cluster.assert_guests_untouched(Fault::WipedStore).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@
 //! Every request starts with the learner's node id (4 bytes), the transfer id (8) and a kind (1); every response with the
 //! transfer id and a kind. Requests of kinds 5 to 7 and responses of kind 3 need [`Feature::PacedTransfers`](crate::Feature).
 //!
-//! A `Fetched` message also carries a [`Confirmation`].
+//! Responses of kinds 4 to 6 are [confirmations](crate::confirmation).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_types::NodeId;
@@ -14,7 +14,6 @@ use crate::{
     epoch::Epoch,
     log::ChainHash,
     message::{BUCKETS, PIECE_MAX, WANT_MAX, numbers, put_numbers},
-    operation::RequestId,
     wire::{Put, Reader, WireError},
 };
 
@@ -74,29 +73,6 @@ pub(crate) struct Header {
     pub(crate) continues_log: bool,
     /// Where the source takes point-to-point requests; empty if it has published no address.
     pub(crate) address: String,
-}
-
-/// The result of a learner's touch: 8 zero bytes in place of a transfer id, the kind, the request id, and the content.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Confirmation {
-    pub(crate) request: RequestId,
-    /// The touched file, with kind 4. `None`, with kind 5, if there is no such file or it is larger than a piece.
-    pub(crate) content: Option<Bytes>,
-}
-
-impl Confirmation {
-    pub(crate) fn encode(&self) -> Bytes {
-        let kind = if self.content.is_some() { 4 } else { 5 };
-        [&[0; 8][..], &[kind], &self.request.0, self.content.as_deref().unwrap_or_default()].concat().into()
-    }
-
-    /// `None` for other bytes, such as a [`Response`].
-    pub(crate) fn decode(bytes: Bytes) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        let (_, kind) = (reader.u64().ok()?, reader.u8().ok().filter(|kind| matches!(kind, 4 | 5))?);
-        let request = RequestId(reader.array().ok()?);
-        Some(Self { request, content: (kind == 4).then(|| reader.rest()) })
-    }
 }
 
 impl Request {
@@ -206,6 +182,7 @@ mod tests {
     use proptest::{collection::vec, option, prelude::*};
 
     use super::*;
+    use crate::confirmation::Confirmation;
     use crate::quorum::tests::node;
 
     fn queries() -> impl Strategy<Value = Query> {
@@ -281,12 +258,6 @@ mod tests {
         }
 
         #[test]
-        fn confirmations_round_trip(request: [u8; 16], content in option::of(vec(any::<u8>(), 0..40))) {
-            let confirmation = Confirmation { request: RequestId(request), content: content.map(Bytes::from) };
-            prop_assert_eq!(Confirmation::decode(confirmation.encode()), Some(confirmation));
-        }
-
-        #[test]
         fn a_truncated_request_is_rejected(query in queries(), cut in any::<prop::sample::Index>()) {
             let bytes = Request { learner: node(3), transfer: 1, query }.encode();
             prop_assert!(Request::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
@@ -296,7 +267,6 @@ mod tests {
         fn decoding_never_panics(kind in 0u8..9, bytes in vec(any::<u8>(), 0..80)) {
             let _ = Request::decode([&[1; 12][..], &[kind], &bytes].concat().into());
             let _ = Response::decode([&[1; 8][..], &[kind], &bytes].concat().into());
-            let _ = Confirmation::decode([&[1; 8][..], &[kind], &bytes].concat().into());
         }
     }
 }

@@ -67,7 +67,7 @@
 //! - Nothing that an older member cannot read is sent or stored unless [`Replica::allows`] it (`replica/levels.rs`).
 //!
 //! **Map.** `path`, `guest`: names and their rules. `entry`, `sha256`, `checksum`, `tree/`: the memdb. `operation`, `log`,
-//! `epoch`: the dcdb, the operation history. `message`, `outbox`, `transfer`, `fetch`, `wire`: messages and their encoding.
+//! `epoch`: the dcdb, the operation history. `message`, `outbox`, `transfer`, `fetch`, `confirmation`, `wire`: messages and their encoding.
 //! `quorum`, `ack`, `request`: commit rules and pending requests. `sync`, `replica/`: the dfsm. `batch`, `load`,
 //! `conflict`, `history/`: storage. `status/`: status that nodes exchange outside the tree. `io`, `stats`: the interface.
 //!
@@ -85,6 +85,7 @@ mod authorship;
 mod batch;
 mod checksum;
 pub mod conf_change;
+mod confirmation;
 mod conflict;
 mod electorate;
 mod entry;

@@ -94,6 +94,16 @@ impl Outbox {
         bytes
     }
 
+    /// The serial of the last message.
+    pub(crate) fn serial(&self) -> u64 {
+        self.serial
+    }
+
+    /// Whether any bulk up to this serial is still in flight.
+    pub(crate) fn is_in_flight(&self, serial: u64) -> bool {
+        self.window.on_the_way.front().is_some_and(|(oldest, _)| *oldest <= serial)
+    }
+
     /// Whether bulk may be sent.
     pub(crate) fn has_room(&self) -> bool {
         self.window.has_room()

@@ -9,12 +9,12 @@ use config_store_core::{Handle, Input, Level, PIECE_MAX, RequestId, State};
 
 use crate::{
     learners::{finish, synced, wipe, with_learner, write_files},
-    world::{Calls, World, node},
+    world::{Calls, Event, Hints, World, node},
 };
 
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-fn touch(world: &mut World, id: u32, path: &str) -> Handle {
+fn start_touch(world: &mut World, id: u32, path: &str) -> Handle {
     let handle = world.checks.touched.len() as u64;
     let (request, deadline) =
         (RequestId((u128::MAX - u128::from(handle)).to_le_bytes()), world.now + TIMEOUT);
@@ -22,6 +22,11 @@ fn touch(world: &mut World, id: u32, path: &str) -> Handle {
         node(id),
         Input::Touch { handle, id: request, path: path.parse().unwrap(), mtime: 7, deadline },
     );
+    handle
+}
+
+fn touch(world: &mut World, id: u32, path: &str) -> Handle {
+    let handle = start_touch(world, id, path);
     world.drain();
     handle
 }
@@ -52,8 +57,7 @@ fn a_touch_changes_only_the_version_and_returns_the_content() {
         assert_eq!(version(&world, "status"), before + 1);
         assert_eq!(world.content(node(1), "status").unwrap(), content);
     }
-    put(&mut world, "large", &vec![0; PIECE_MAX + 1]);
-    assert_eq!(["missing", "large"].map(|path| touched(&mut world, 3, path)), [None, None]);
+    assert_eq!(touched(&mut world, 3, "missing"), None);
 
     finish(&mut world);
     let stats = world.replica(node(3)).stats();
@@ -64,6 +68,78 @@ fn a_touch_changes_only_the_version_and_returns_the_content() {
     let before = version(&world, "status");
     assert_eq!(touched(&mut world, 3, "status"), None, "it is no longer a learner");
     assert_eq!(version(&world, "status"), before);
+}
+
+/// Content whose parts all differ.
+fn pattern(length: usize) -> Vec<u8> {
+    (0..length).map(|index| (index % 251) as u8).collect()
+}
+
+/// The bytes that the group has ordered so far.
+fn ring_bytes(world: &World) -> usize {
+    let size = |event: &Event| if let Event::Message { payload, .. } = event { payload.len() } else { 0 };
+    world.components.iter().flat_map(|component| &component.order).map(size).sum()
+}
+
+#[test]
+fn a_file_of_any_size_is_returned_and_crosses_the_ring_once_per_confirmer() {
+    let mut world = with_learner(20);
+    put(&mut world, "limits.cfg", b"file: 4M\n");
+    for length in [PIECE_MAX, PIECE_MAX + 1, 2 * PIECE_MAX, 4 << 20] {
+        let content = pattern(length);
+        put(&mut world, "status", &content);
+        let before = ring_bytes(&world);
+        for _ in 0..3 {
+            assert!(touched(&mut world, 3, "status").is_some_and(|file| file == content), "{length} bytes");
+        }
+        assert_eq!((ring_bytes(&world) - before) / length, 2);
+    }
+    finish(&mut world);
+}
+
+#[test]
+fn a_file_that_the_stale_tree_has_does_not_cross_the_ring() {
+    let (mut world, content) = (synced(3), pattern(3 * PIECE_MAX));
+    put(&mut world, "status", &content);
+    world.kill_process(node(3));
+    world.run_until("in sync", 5, |world| world.replica(node(1)).state() == State::Synced);
+    write_files(&mut world, 20, 1);
+    world.calls = Calls::Held;
+    world.start_process(node(3));
+    world.run_until("a learner", 5, |world| world.replica(node(3)).catch_up_progress().is_some());
+
+    let before = ring_bytes(&world);
+    assert!(touched(&mut world, 3, "status").is_some_and(|file| file == content));
+    assert!(ring_bytes(&world) - before < 2000);
+    put(&mut world, "status", b"fenced");
+    assert_eq!(touched(&mut world, 3, "status").unwrap(), "fenced");
+}
+
+#[test]
+fn a_late_copy_serves_the_next_touch_and_is_not_repeated() {
+    let (mut world, content) = (with_learner(20), pattern(3 * PIECE_MAX));
+    put(&mut world, "status", &content);
+    let before = ring_bytes(&world);
+    // The confirmers commit the touches through hints, but the ring takes none of their messages.
+    world.hints = Hints::Direct { lost: 0 };
+    let touch_on_a_slow_ring = |world: &mut World| {
+        let handle = start_touch(world, 3, "status");
+        while world.send(node(3)) {}
+        while world.ids().into_iter().fold(false, |has_worked, id| {
+            has_worked | world.deliver(id, 100) | world.consume(id, 100) | world.store(id)
+        }) {}
+        handle
+    };
+    let late = touch_on_a_slow_ring(&mut world);
+    world.pass(TIMEOUT);
+    assert_eq!(world.checks.touched[&late], None);
+    let next = touch_on_a_slow_ring(&mut world);
+    let queued: usize = world.machines[&node(1)].outgoing.iter().map(Bytes::len).sum();
+    assert_eq!(queued / content.len(), 1);
+
+    world.drain();
+    assert!(world.checks.touched[&next].as_ref().is_some_and(|file| *file == content));
+    assert_eq!((ring_bytes(&world) - before) / content.len(), 2);
 }
 
 #[test]

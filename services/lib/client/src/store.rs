@@ -130,7 +130,7 @@ impl ConfigStore {
     }
 
     pub(crate) fn replication_client(&self) -> ReplicationServiceClient<DaemonChannel> {
-        ReplicationServiceClient::new(self.channel.clone())
+        ReplicationServiceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_MAX)
     }
 
     /// The generated client of `HistoryService`.

@@ -2,10 +2,18 @@
 
 use std::time::Duration;
 
-use ha_core::Edit;
+use ha_core::{
+    Edit,
+    status::{self, AgentStatus},
+    times,
+};
 use quorate_types::GuestKind::Vm;
 
-use super::{layout::Layout, task::Node, world::World};
+use super::{
+    layout::Layout,
+    task::{self, Node},
+    world::World,
+};
 use crate::{
     disk::DiskSpeed,
     fault::{Daemon, Fault},
@@ -49,13 +57,17 @@ pub fn run_twice(delay: Duration, stall: Duration, mutation: Option<Mutation>) -
 }
 
 /// The last of three nodes loses its store `delay` into the story, and its new disk stalls, which keeps it a learner.
+/// Its HA status file has `padding` more bytes, as with many guests.
 #[must_use]
-pub fn run_learner(delay: Duration, stall: Duration, mutation: Option<Mutation>) -> Report {
+pub fn run_learner(delay: Duration, stall: Duration, padding: usize, mutation: Option<Mutation>) -> Report {
     play(3, mutation, async move |node: Node| {
         // More than a learner fetches ahead of its disk.
         for index in 0..36 {
             let edit = Edit::Put { path: format!("large-{index}"), text: "x".repeat(500_000), expected: 0 };
             node.transact(vec![edit]).await.expect("the store is writable");
+        }
+        if padding > 0 {
+            pad_status(&node, 2, padding).await;
         }
         node.sleep(delay).await;
         node.with(|world| {
@@ -67,6 +79,21 @@ pub fn run_learner(delay: Duration, stall: Duration, mutation: Option<Mutation>)
             }
         });
     })
+}
+
+/// Adds an unknown key to a node's HA status, and waits until its agent has copied that into a renewal.
+async fn pad_status(node: &Node, index: usize, bytes: usize) {
+    let path = status::agent_path(&task::name(index));
+    loop {
+        let mirror = node.mirror();
+        let mut agent: AgentStatus = status::parse(mirror.text(&path)).expect("the agent has renewed");
+        agent.other.insert("padding".to_owned(), "x".repeat(bytes).into());
+        if node.transact(vec![mirror.put(&path, status::print(&agent))]).await.is_ok() {
+            break;
+        }
+    }
+    node.sleep(times::RENEW * 2).await;
+    assert!(node.mirror().text(&path).len() > bytes, "a renewal has dropped the padding");
 }
 
 fn stall_disks(world: &mut World, stall: Duration, write: Duration) {

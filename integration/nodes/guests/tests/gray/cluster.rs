@@ -142,7 +142,7 @@ impl Cluster {
         outcome
     }
 
-    async fn assert_guests_untouched(&self, fault: Fault) {
+    pub(super) async fn assert_guests_untouched(&self, fault: Fault) {
         for ((number, vmid), (process, epoch)) in GUESTS.into_iter().zip(&self.processes) {
             let node = self.node(number);
             assert_eq!(pid(node, vmid).await, *process, "{fault}: VM {vmid} on {} was killed", node.name());
@@ -205,7 +205,7 @@ async fn start_ha_guest(node: &Node, vmid: &str) -> (i32, u64) {
 }
 
 /// Waits until a node accepts a write and reports that its replica is in sync.
-async fn in_sync(node: &Node) {
+pub(super) async fn in_sync(node: &Node) {
     let mut store = Store::of(node);
     wait::within(&format!("{} to be in sync", node.name()), RECOVERY, async || {
         let status = replicas::status(node).await?;

@@ -74,12 +74,12 @@ impl Replica {
             Ok(_) => return self.handle_undecodable(now, from, "the origin differs from the sender"),
             Err(error) => return self.handle_undecodable(now, from, &error.to_string()),
         };
-        let (epoch, touched) = (self.active().epoch, self.path_to_confirm(&envelope));
+        let (epoch, touched) = (self.active().epoch, self.touch_to_confirm(&envelope));
         let (request, result) = (envelope.request, self.perform(now, epoch, envelope, &head));
         let (version, checksum) = (self.tree.version(), self.tree.checksum());
         let position = self.active().ledger.advance(version, checksum);
-        if touched.is_some() {
-            self.queue_confirmation(from, request, touched.filter(|_| result.is_ok()));
+        if let Some(touch) = touched {
+            self.queue_confirmation(from, &touch, result.is_ok());
         }
         if mine {
             self.requests.record(request, position, result);

@@ -13,7 +13,7 @@
 //! - Rounds: `round.rs`, `update.rs`, `phase.rs`; protocol levels: `levels.rs`.
 //! - Operations: `active.rs`; linearizable reads: `barriers.rs`; durability: `storing.rs`, `reports.rs`.
 //! - Electorates and the QDevice: `succession.rs`, `witness.rs`; the lineage: `reporting.rs`.
-//! - Slow members: `stragglers.rs`, `observer.rs`, `learner/`, `snapshots.rs`, `staging.rs`, `touch.rs`.
+//! - Slow members: `stragglers.rs`, `observer.rs`, `learner/`, `snapshots.rs`, `staging.rs`, `touch.rs`, `confirming.rs`.
 //! - Members without a replica: `reduced.rs`; becoming one for a hung disk: `withdrawal.rs`.
 //! - Leaving a cluster: `separated.rs`.
 
@@ -21,6 +21,7 @@ mod active;
 mod adopt;
 mod barriers;
 mod blank;
+mod confirming;
 mod learner;
 mod levels;
 mod locks;
@@ -61,7 +62,7 @@ use self::{
     reporting::{LocalEdit, Reported},
     staging::Staging,
     storing::InFlight,
-    touch::PendingTouches,
+    touch::Touches,
     uncommitted::Uncommitted,
     withdrawal::Withdrawal,
     witness::Tenure,
@@ -69,9 +70,9 @@ use self::{
 use crate::{
     ack::Ledger,
     batch::{BatchBuilder, BatchId, Meta, Space},
+    confirmation::Confirmation,
     electorate::Electorates,
     epoch::{Epoch, Epochs},
-    fetch::Confirmation,
     history::{History, HistoryLimits},
     io::{Input, Output, Reason, State},
     level::{Announcement, Level},
@@ -220,7 +221,7 @@ pub struct Replica {
     incompatible: BTreeMap<NodeId, u64>,
     requests: Requests,
     barriers: Barriers,
-    touches: PendingTouches,
+    touches: Touches,
     outbox: Outbox,
     builder: BatchBuilder,
     in_flight: Option<InFlight>,
@@ -297,7 +298,7 @@ impl Replica {
             incompatible: BTreeMap::new(),
             requests: Requests::default(),
             barriers: Barriers::default(),
-            touches: PendingTouches::default(),
+            touches: Touches::default(),
             outbox: Outbox::new(settings.incarnation),
             builder,
             in_flight: None,
@@ -536,7 +537,7 @@ impl Replica {
             Message::Fetch { to, request } => self.fetch_message(now, from, to, request),
             Message::Fetched { to, response } if to == self.settings.node => {
                 match Confirmation::decode(response.clone()) {
-                    Some(confirmation) => self.touch_confirmed(confirmation),
+                    Some(confirmation) => self.touch_confirmed(from, confirmation),
                     None => self.fetched(now, response),
                 }
             }

@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use quorate_types::{NodeId, RingId};
 
 use super::{
-    Replica, learner::Learner, observer::Observer, reports::Reports, snapshots::Snapshot,
-    stragglers::StepTimer, touch::DueConfirmation,
+    Replica, confirming::Confirmations, learner::Learner, observer::Observer, reports::Reports,
+    snapshots::Snapshot, stragglers::StepTimer,
 };
 use crate::{
     ack::Ledger,
@@ -122,8 +122,7 @@ pub(super) struct Active {
     pub(super) is_late: bool,
     /// The snapshots that learners are fetching.
     pub(super) snapshots: BTreeMap<NodeId, Snapshot>,
-    /// The touches of learners that are not committed yet, by position.
-    pub(super) confirmations: VecDeque<DueConfirmation>,
+    pub(super) confirmations: Confirmations,
 }
 
 /// The parts of one operation's content.

@@ -1,7 +1,7 @@
 //! A learner touches a file, which keeps its node's HA lease alive. See `docs/internals/replication.md`, "A learner's touch".
 //!
-//! The touch is an ordinary operation of the epoch. A learner cannot compute its result, so the operation names members that return
-//! the file's content once it is committed.
+//! The touch is an ordinary operation of the epoch. A learner cannot compute its result, so the operation names members that
+//! [confirm](super::confirming) it. They return the file's digest, and its content if the learner does not have that.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,31 +11,65 @@ use std::{
 use bytes::Bytes;
 use quorate_types::NodeId;
 
-use super::{Replica, phase::Phase};
+use super::{
+    Replica,
+    phase::{Parts, Phase},
+};
 use crate::{
-    fetch::Confirmation,
+    confirmation::{Body, Confirmation},
     io::{Output, State},
-    level::Feature,
-    message::{Message, PIECE_MAX},
+    message::Message,
     operation::{Envelope, Extensions, Operation, RequestId},
     path::ConfigPath,
     request::Handle,
+    sha256::sha256,
+    tree::Tree,
 };
 
 /// The envelope extension that lists the node IDs of the confirming members, with 4 bytes each.
-const CONFIRMERS_TAG: u16 = 17;
+pub(super) const CONFIRMERS_TAG: u16 = 17;
+/// The envelope extension with the SHA-256 of the content that the learner has.
+pub(super) const KNOWN_DIGEST_TAG: u16 = 18;
 /// How many members confirm a touch, so that one of them may hang.
 const CONFIRMERS: usize = 2;
 /// The most touches that a learner awaits. They bypass the send window.
 const PENDING_MAX: usize = 16;
 
-/// The touches that a learner awaits, each with its caller and deadline.
-#[derive(Debug, Default)]
-pub(super) struct PendingTouches(BTreeMap<RequestId, (Handle, Instant)>);
+/// A file's content with its SHA-256.
+#[derive(Debug, Clone)]
+pub(super) struct Content {
+    pub(super) digest: [u8; 32],
+    pub(super) bytes: Bytes,
+}
 
-impl PendingTouches {
+impl Content {
+    pub(super) fn of(tree: &Tree, path: &ConfigPath) -> Option<Self> {
+        let file = tree.get(path).filter(|entry| !entry.is_directory())?;
+        Some(Self { digest: *file.digest(), bytes: file.content().clone() })
+    }
+}
+
+/// The touches of this replica.
+#[derive(Debug, Default)]
+pub(super) struct Touches {
+    pending: BTreeMap<RequestId, PendingTouch>,
+    /// Partially received contents, one per confirmer.
+    parts: BTreeMap<NodeId, Parts>,
+    /// The last content that a confirmer has sent. It is kept until this replica's own tree is current.
+    received: Option<Content>,
+}
+
+#[derive(Debug)]
+struct PendingTouch {
+    handle: Handle,
+    deadline: Instant,
+    /// The content whose digest the touch carries.
+    known: Option<Content>,
+}
+
+impl Touches {
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().map(|(_, deadline)| *deadline).min()
+        self.pending.values().map(|touch| touch.deadline).min()
     }
 }
 
@@ -52,14 +86,6 @@ impl Confirmers {
     }
 }
 
-/// A confirmation that this replica sends when its position is committed.
-#[derive(Debug)]
-pub(super) struct DueConfirmation {
-    position: u64,
-    learner: NodeId,
-    confirmation: Confirmation,
-}
-
 impl Replica {
     /// Handles [`Input::Touch`](crate::Input::Touch).
     pub(super) fn touch(
@@ -71,8 +97,8 @@ impl Replica {
         deadline: Instant,
     ) {
         let is_admitted = self.phase_state() == State::Synchronising
-            && self.touches.0.len() < PENDING_MAX
-            && !self.touches.0.contains_key(&id);
+            && self.touches.pending.len() < PENDING_MAX
+            && !self.touches.pending.contains_key(&id);
         let (epoch, confirmers) = match &self.phase {
             // The lease of a discarded history may cover guests that run elsewhere in the other one.
             Phase::Learning(learner)
@@ -85,15 +111,38 @@ impl Replica {
         let confirmers: Vec<u8> = confirmers.flat_map(|node| node.get().to_le_bytes()).collect();
         let mut extensions = Extensions::default();
         extensions.push(CONFIRMERS_TAG, &confirmers).expect("a few bytes are the first extension");
+        let known = self.touches.received.clone().or_else(|| Content::of(&self.tree, &path));
+        if let Some(known) = &known {
+            extensions.push(KNOWN_DIGEST_TAG, &known.digest).expect("there is room for a digest");
+        }
         let (origin, operation) = (self.settings.node.get(), Operation::SetMtime { path, mtime });
         let envelope = Envelope { request: id, origin, mtime, trace: None, extensions, operation };
-        self.touches.0.insert(id, (handle, deadline));
+        self.touches.pending.insert(id, PendingTouch { handle, deadline, known });
         self.send_control(Message::Operation { epoch, head: envelope.encode_head(), content: Bytes::new() });
     }
 
-    /// Handles a confirmation. All but the first of a touch are ignored.
-    pub(super) fn touch_confirmed(&mut self, Confirmation { request, content }: Confirmation) {
-        if let Some((handle, _)) = self.touches.0.remove(&request) {
+    /// Handles a message of a confirmer. The first confirmation completes a touch.
+    pub(super) fn touch_confirmed(&mut self, from: NodeId, Confirmation { request, body }: Confirmation) {
+        let touches = &mut self.touches;
+        let content = match body {
+            Body::Part { index, content } => {
+                return touches.parts.entry(from).or_default().add(request, index, &content);
+            }
+            Body::Rejected => None,
+            Body::Committed { digest, parts } => {
+                // A content that arrives after its touch has expired serves the next one.
+                if let Some(bytes) = touches.parts.remove(&from).and_then(|all| all.complete(request, parts))
+                {
+                    touches.received = Some(Content { digest: sha256(&bytes), bytes });
+                }
+                let known = touches.pending.get(&request).and_then(|touch| touch.known.as_ref());
+                let mut contents = known.into_iter().chain(&touches.received);
+                // Without a match, the other confirmer may still send the content.
+                let Some(content) = contents.find(|content| content.digest == digest) else { return };
+                Some(content.bytes.clone())
+            }
+        };
+        if let Some(PendingTouch { handle, .. }) = touches.pending.remove(&request) {
             self.outputs.push_back(Output::Touched { handle, content });
         }
     }
@@ -101,39 +150,10 @@ impl Replica {
     /// Fails the touches whose deadline has passed, and all once this replica is no longer a learner.
     pub(super) fn expire_touches(&mut self, now: Instant) {
         let is_learner = matches!(self.phase, Phase::Learning(_));
-        let ended = self.touches.0.extract_if(.., |_, (_, deadline)| !is_learner || *deadline <= now);
-        self.outputs.extend(ended.map(|(_, (handle, _))| Output::Touched { handle, content: None }));
-    }
-
-    /// The path of a touch that this replica is to confirm.
-    pub(super) fn path_to_confirm(&self, envelope: &Envelope) -> Option<ConfigPath> {
-        let Operation::SetMtime { path, .. } = &envelope.operation else { return None };
-        let (confirmers, me) =
-            (envelope.extensions.get(CONFIRMERS_TAG)?, self.settings.node.get().to_le_bytes());
-        let is_supported = self.settings.level >= Feature::LearnerTouches.level();
-        (is_supported && confirmers.chunks(me.len()).any(|node| node == me)).then(|| path.clone())
-    }
-
-    /// Records the file of a touch that has just been performed, or `None` if that was rejected.
-    pub(super) fn queue_confirmation(
-        &mut self,
-        learner: NodeId,
-        request: RequestId,
-        path: Option<ConfigPath>,
-    ) {
-        let file = path.and_then(|path| self.tree.get(&path)).filter(|entry| !entry.is_directory());
-        let content = file.map(|file| file.content().clone()).filter(|content| content.len() <= PIECE_MAX);
-        let active = self.active();
-        let (position, confirmation) = (active.ledger.position(), Confirmation { request, content });
-        active.confirmations.push_back(DueConfirmation { position, learner, confirmation });
-    }
-
-    /// Sends the confirmations up to this committed position.
-    pub(super) fn send_confirmations(&mut self, committed: u64) {
-        while let Phase::Active(active) = &mut self.phase
-            && let Some(due) = active.confirmations.pop_front_if(|due| due.position <= committed)
-        {
-            self.send_control(Message::Fetched { to: due.learner, response: due.confirmation.encode() });
+        let ended = self.touches.pending.extract_if(.., |_, touch| !is_learner || touch.deadline <= now);
+        self.outputs.extend(ended.map(|(_, touch)| Output::Touched { handle: touch.handle, content: None }));
+        if matches!(self.phase, Phase::Active(_) | Phase::Local(_)) {
+            self.touches = Touches::default();
         }
     }
 }

@@ -16,6 +16,7 @@ use quorate_types::NodeId;
 use super::{
     Replica,
     adopt::AdoptError,
+    confirming::Confirmations,
     phase::{Active, EpochStart, Phase, Update},
     reports::Reports,
     round::DeliveryTime,
@@ -353,7 +354,7 @@ impl Replica {
             sync_requested: false,
             is_late,
             snapshots: BTreeMap::new(),
-            confirmations: VecDeque::new(),
+            confirmations: Confirmations::default(),
         }));
         self.start_at = None;
         self.delivery = DeliveryTime::default();
