@@ -103,8 +103,10 @@ fn a_learner_keeps_its_guest_for_longer_than_a_lease_unless_it_does_not_touch() 
 
 #[test]
 fn a_learner_keeps_its_guest_with_a_status_file_of_several_pieces() {
-    let report = stall::run_learner(Duration::ZERO, Duration::from_secs(25), 600_000, None);
+    let run = |mutation| stall::run_learner(Duration::ZERO, Duration::from_secs(25), 600_000, mutation);
+    let report = run(None);
     assert_eq!((report.violation, report.services.fences), (None, 0));
+    assert!(run(Some(Mutation::NoTouch)).violation.is_some());
 }
 
 /// Fails unless even the quick sweep has a case for each of the three nodes at each of these steps.

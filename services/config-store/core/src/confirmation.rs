@@ -21,7 +21,7 @@ pub(crate) struct Confirmation {
 pub(crate) enum Body {
     /// A part of the file's content, for a learner that lacks it.
     Part { index: u16, content: Bytes },
-    /// The touch is committed, and the file had this SHA-256. `parts` have preceded this message.
+    /// The touch is committed, and the file had this SHA-256. `parts` is the number of parts sent before this message.
     Committed { digest: [u8; 32], parts: u16 },
     /// The touch was rejected, or its path is not a file.
     Rejected,

@@ -75,6 +75,16 @@ fn pattern(length: usize) -> Vec<u8> {
     (0..length).map(|index| (index % 251) as u8).collect()
 }
 
+/// Node 3 touches `status`. The confirmers commit that through direct hints, but the ring takes none of their messages yet.
+fn touch_on_a_slow_ring(world: &mut World) -> Handle {
+    let handle = start_touch(world, 3, "status");
+    while world.send(node(3)) {}
+    while world.ids().into_iter().fold(false, |has_worked, id| {
+        has_worked | world.deliver(id, 100) | world.consume(id, 100) | world.store(id)
+    }) {}
+    handle
+}
+
 /// The bytes that the group has ordered so far.
 fn ring_bytes(world: &World) -> usize {
     let size = |event: &Event| if let Event::Message { payload, .. } = event { payload.len() } else { 0 };
@@ -120,16 +130,7 @@ fn a_late_copy_serves_the_next_touch_and_is_not_repeated() {
     let (mut world, content) = (with_learner(20), pattern(3 * PIECE_MAX));
     put(&mut world, "status", &content);
     let before = ring_bytes(&world);
-    // The confirmers commit the touches through hints, but the ring takes none of their messages.
     world.hints = Hints::Direct { lost: 0 };
-    let touch_on_a_slow_ring = |world: &mut World| {
-        let handle = start_touch(world, 3, "status");
-        while world.send(node(3)) {}
-        while world.ids().into_iter().fold(false, |has_worked, id| {
-            has_worked | world.deliver(id, 100) | world.consume(id, 100) | world.store(id)
-        }) {}
-        handle
-    };
     let late = touch_on_a_slow_ring(&mut world);
     world.pass(TIMEOUT);
     assert_eq!(world.checks.touched[&late], None);
@@ -140,6 +141,43 @@ fn a_late_copy_serves_the_next_touch_and_is_not_repeated() {
     world.drain();
     assert!(world.checks.touched[&next].as_ref().is_some_and(|file| *file == content));
     assert_eq!((ring_bytes(&world) - before) / content.len(), 2);
+}
+
+#[test]
+fn a_confirmation_of_other_content_than_the_learner_has_completes_no_touch() {
+    let mut world = with_learner(20);
+    put(&mut world, "status", b"active");
+    assert_eq!(touched(&mut world, 3, "status").unwrap(), "active");
+    put(&mut world, "status", &pattern(2 * PIECE_MAX));
+    world.hints = Hints::Direct { lost: 0 };
+    let handle = touch_on_a_slow_ring(&mut world);
+    for id in [1, 2] {
+        let outgoing = &mut world.machines.get_mut(&node(id)).unwrap().outgoing;
+        let part = outgoing.iter().position(|message| message.len() > PIECE_MAX).unwrap();
+        outgoing.remove(part);
+    }
+    world.drain();
+    world.pass(TIMEOUT);
+    assert_eq!(world.checks.touched[&handle], None);
+    assert!(touched(&mut world, 3, "status").is_some_and(|file| file == pattern(2 * PIECE_MAX)));
+}
+
+#[test]
+fn a_fence_is_returned_although_an_older_copy_is_in_flight() {
+    let mut world = with_learner(20);
+    put(&mut world, "status", &pattern(2 * PIECE_MAX));
+    world.hints = Hints::Direct { lost: 0 };
+    let before = touch_on_a_slow_ring(&mut world);
+    // The fence overtakes the copies.
+    let copies = std::mem::take(&mut world.machines.get_mut(&node(1)).unwrap().outgoing);
+    world.put(node(1), "status", b"fenced");
+    while world.send(node(1)) {}
+    world.machines.get_mut(&node(1)).unwrap().outgoing = copies;
+    let after = touch_on_a_slow_ring(&mut world);
+
+    world.drain();
+    assert!(world.checks.touched[&before].as_ref().is_some_and(|file| *file == pattern(2 * PIECE_MAX)));
+    assert_eq!(world.checks.touched[&after].as_ref().unwrap(), "fenced");
 }
 
 #[test]

@@ -39,7 +39,8 @@ struct DueConfirmation {
     position: u64,
     learner: NodeId,
     request: RequestId,
-    known: Option<[u8; 32]>,
+    /// The learner has the file's content, or was about to receive it when the touch arrived.
+    has_content: bool,
     /// `None` if the touch was rejected, or its path is not a file.
     file: Option<Content>,
 }
@@ -61,9 +62,12 @@ impl Replica {
     /// Records the file of a touch that has just been performed.
     pub(super) fn queue_confirmation(&mut self, learner: NodeId, touch: &Touch, is_applied: bool) {
         let file = Content::of(&self.tree, &touch.path).filter(|_| is_applied);
+        let has_content = file
+            .as_ref()
+            .is_some_and(|file| touch.known == Some(file.digest) || self.is_in_flight(learner, file));
         let active = self.active();
-        let (position, request, known) = (active.ledger.position(), touch.request, touch.known);
-        active.confirmations.due.push_back(DueConfirmation { position, learner, request, known, file });
+        let (position, request) = (active.ledger.position(), touch.request);
+        active.confirmations.due.push_back(DueConfirmation { position, learner, request, has_content, file });
     }
 
     /// Sends the confirmations up to this committed position.
@@ -79,13 +83,15 @@ impl Replica {
         }
     }
 
+    /// Whether this replica is still sending this content to a learner. On a slow ring, further touches arrive meanwhile.
+    fn is_in_flight(&mut self, learner: NodeId, file: &Content) -> bool {
+        let sent = self.active().confirmations.sent.get(&learner).copied();
+        sent.is_some_and(|(digest, serial)| digest == file.digest && self.outbox.is_in_flight(serial))
+    }
+
     /// Sends the content unless the learner has it or is about to receive it. Returns the number of parts.
     fn send_content(&mut self, due: &DueConfirmation, file: &Content) -> u16 {
-        // On a slow ring, further touches arrive before the first copy does.
-        let sent = self.active().confirmations.sent.get(&due.learner).copied();
-        let is_in_flight =
-            sent.is_some_and(|(digest, serial)| digest == file.digest && self.outbox.is_in_flight(serial));
-        if is_in_flight || due.known == Some(file.digest) {
+        if due.has_content || self.is_in_flight(due.learner, file) {
             return 0;
         }
         let (mut rest, mut parts) = (file.bytes.clone(), 0);

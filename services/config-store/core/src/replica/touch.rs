@@ -99,16 +99,19 @@ impl Replica {
         let is_admitted = self.phase_state() == State::Synchronising
             && self.touches.pending.len() < PENDING_MAX
             && !self.touches.pending.contains_key(&id);
-        let (epoch, confirmers) = match &self.phase {
+        let (epoch, mut confirmers) = match &self.phase {
             // The lease of a discarded history may cover guests that run elsewhere in the other one.
             Phase::Learning(learner)
                 if is_admitted && learner.continues(self.committed) && !learner.confirmers.0.is_empty() =>
             {
-                (learner.epoch(), learner.confirmers.0.iter().take(CONFIRMERS))
+                (learner.epoch(), Vec::from_iter(learner.confirmers.0.iter().copied()))
             }
             _ => return self.outputs.push_back(Output::Touched { handle, content: None }),
         };
-        let confirmers: Vec<u8> = confirmers.flat_map(|node| node.get().to_le_bytes()).collect();
+        // Any other confirmer would send another copy of the file.
+        confirmers.sort_by_key(|node| !self.touches.parts.contains_key(node));
+        let confirmers: Vec<u8> =
+            confirmers.iter().take(CONFIRMERS).flat_map(|node| node.get().to_le_bytes()).collect();
         let mut extensions = Extensions::default();
         extensions.push(CONFIRMERS_TAG, &confirmers).expect("a few bytes are the first extension");
         let known = self.touches.received.clone().or_else(|| Content::of(&self.tree, &path));
@@ -121,7 +124,7 @@ impl Replica {
         self.send_control(Message::Operation { epoch, head: envelope.encode_head(), content: Bytes::new() });
     }
 
-    /// Handles a message of a confirmer. The first confirmation completes a touch.
+    /// Handles a message of a confirmer. A rejection, or the first confirmation whose content is available, completes a touch.
     pub(super) fn touch_confirmed(&mut self, from: NodeId, Confirmation { request, body }: Confirmation) {
         let touches = &mut self.touches;
         let content = match body {
@@ -130,7 +133,7 @@ impl Replica {
             }
             Body::Rejected => None,
             Body::Committed { digest, parts } => {
-                // A content that arrives after its touch has expired serves the next one.
+                // Content that arrives after its touch has expired serves the next one.
                 if let Some(bytes) = touches.parts.remove(&from).and_then(|all| all.complete(request, parts))
                 {
                     touches.received = Some(Content { digest: sha256(&bytes), bytes });
