@@ -8,10 +8,14 @@ pub(crate) mod disk;
 mod fault;
 mod learner;
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
-use cluster_tests::{Lab, cli, networks, wait};
+use cluster_tests::{Lab, cli, networks, pair, wait};
 use faults::lab::filter;
+use guest_tests::{has_qemu, pid};
 use playground::{Mode, Node, Setup};
 use quorate_formats::ha::local_lease::LEASE_MIN;
 
@@ -62,6 +66,33 @@ async fn a_learner_with_a_large_ha_status_keeps_its_guest_for_longer_than_a_leas
 
     cluster::in_sync(learner).await;
     cluster.assert_guests_untouched(Fault::WipedStore).await;
+}
+
+/// The copy takes two leases.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_learner_among_two_nodes_costs_neither_of_them_its_lease() {
+    if !has_qemu() || !networks::possible() {
+        return;
+    }
+    let lab = pair::with_two_node().await;
+    let (source, learner) = (lab.node(1), lab.node(2));
+    cluster::fill(source, 20).await;
+    let before =
+        tokio::join!(cluster::start_ha_guest(source, "100"), cluster::start_ha_guest(learner, "101"));
+    for nic in ["eth0", "eth1"] {
+        fault::tc(source, &format!("qdisc add dev {nic} root tbf rate 8mbit burst 32kb latency 50ms")).await;
+    }
+
+    let started = Instant::now();
+    learner::restart_without_store(learner);
+    cluster::in_sync(learner).await;
+
+    assert!(started.elapsed() > LEASE_MIN * 3 / 2, "{:?}", started.elapsed());
+    lab.settled(&lab.all()).await;
+    // An expiry shows in the epoch once the next renewal is granted.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let after = async |node, vmid| (pid(node, vmid).await, cluster::lease_epoch(node));
+    assert_eq!((after(source, "100").await, after(learner, "101").await), before);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -50,6 +50,8 @@ pub enum Feature {
     PacedTransfers,
     /// A learner touches a file. It needs one participant that confirms the result.
     LearnerTouches,
+    /// A far-behind member whose vote is needed gives it up while it catches up. All members of the group need it.
+    Demotion,
 }
 
 impl Feature {
@@ -58,7 +60,9 @@ impl Feature {
     pub const fn level(self) -> Level {
         match self {
             Self::ExtensibleRecords | Self::Learners => Level(2),
-            Self::Reserve | Self::Lineage | Self::PacedTransfers | Self::LearnerTouches => Level(3),
+            Self::Reserve | Self::Lineage | Self::PacedTransfers | Self::LearnerTouches | Self::Demotion => {
+                Level(3)
+            }
         }
     }
 }

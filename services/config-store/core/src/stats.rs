@@ -25,6 +25,8 @@ pub struct Stats {
     pub epochs_begun: u64,
     /// Times that the group went on without this replica.
     pub times_left_out: u64,
+    /// Times that this replica gave up its vote to catch up.
+    pub demotions: u64,
     /// Rounds that this replica restarted without slow or far-behind members.
     pub rounds_narrowed: u64,
     /// Epochs that this replica entered at their beginning, though it was left out of the round.

@@ -3,6 +3,7 @@
 mod acknowledgement;
 mod blank;
 mod crash_points;
+mod demotion;
 mod forks;
 mod hints;
 mod learners;

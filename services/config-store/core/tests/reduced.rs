@@ -12,22 +12,22 @@ use quorate_types::NodeId;
 use crate::world::{Rule, World, node};
 
 /// The rules under which either node may continue alone.
-const EITHER_NODE: [Rule; 2] = [qdevice, two_node];
+pub(crate) const EITHER_NODE: [Rule; 2] = [qdevice, two_node];
 
 fn configured() -> BTreeMap<NodeId, u32> {
     [(node(1), 1), (node(2), 1)].into()
 }
 
-fn majority(_: &mut QuorumView) {}
+pub(crate) fn majority(_: &mut QuorumView) {}
 
 /// The device votes for the only ring without a gap.
-fn qdevice(view: &mut QuorumView) {
+pub(crate) fn qdevice(view: &mut QuorumView) {
     (view.quorate, view.expected_votes, view.quorum) = (true, 3, 2);
     view.device =
         Some(DeviceView { configured: configured(), votes: 1, tenure: Some(1), is_exclusive: true });
 }
 
-fn two_node(view: &mut QuorumView) {
+pub(crate) fn two_node(view: &mut QuorumView) {
     (view.quorate, view.quorum) = (true, 1);
     view.two_node = Some(TwoNodeView { configured: configured(), has_met: true });
 }
@@ -39,20 +39,20 @@ fn two_node_after_boot(view: &mut QuorumView) {
 }
 
 /// Node 1 wins a tie.
-fn tie_breaker(view: &mut QuorumView) {
+pub(crate) fn tie_breaker(view: &mut QuorumView) {
     view.quorate = view.votes.contains_key(&node(1));
     view.changing_rule =
         Some(ChangingRule { configured: configured(), tie_breaker: Some(node(1)), is_forced: false });
 }
 
 /// `pvecm expected 1`, which ends when the other node returns to the ring.
-fn overridden(view: &mut QuorumView) {
+pub(crate) fn overridden(view: &mut QuorumView) {
     if !view.absent.is_empty() {
         (view.quorate, view.expected_votes, view.quorum, view.is_overridden) = (true, 1, 1, true);
     }
 }
 
-fn pair(rule: Rule) -> World {
+pub(crate) fn pair(rule: Rule) -> World {
     let mut world = World::new(7, 2);
     world.set_rule(rule);
     world.run_until("all in sync", 5, World::all_synced);
@@ -84,7 +84,7 @@ fn assert_acknowledged(world: &World, handle: u64) {
 }
 
 #[track_caller]
-fn write(world: &mut World, id: u32, path: &str) {
+pub(crate) fn write(world: &mut World, id: u32, path: &str) {
     world.drain();
     let handle = world.put(node(id), path, b"x");
     world.run_until("a reply", 1, |world| world.checks.reply_of(handle).is_some());
@@ -93,7 +93,7 @@ fn write(world: &mut World, id: u32, path: &str) {
 
 /// Asserts that a replica begins no epoch for 10 s and then rejects a write. Returns the reason.
 #[track_caller]
-fn stays_read_only(world: &mut World, id: u32) -> Shortfall {
+pub(crate) fn stays_read_only(world: &mut World, id: u32) -> Shortfall {
     let epochs = world.replica(node(id)).stats().epochs_begun;
     run(world, 10_000);
     assert_eq!(world.replica(node(id)).stats().epochs_begun, epochs, "node {id} began an epoch");
@@ -106,7 +106,7 @@ fn stays_read_only(world: &mut World, id: u32) -> Shortfall {
 
 /// Asserts that both replicas synchronize, with every acknowledged write and no conflict.
 #[track_caller]
-fn assert_nothing_lost(world: &mut World) {
+pub(crate) fn assert_nothing_lost(world: &mut World) {
     run(world, 6000);
     assert!(world.all_synced() && world.same_trees());
     assert!(world.checks.acknowledged_count() > 0);

@@ -15,7 +15,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 fn start_touch(world: &mut World, id: u32, path: &str) -> Handle {
-    let handle = world.checks.touched.len() as u64;
+    let handle = world.rng.next();
     let (request, deadline) =
         (RequestId((u128::MAX - u128::from(handle)).to_le_bytes()), world.now + TIMEOUT);
     world.input(
@@ -32,7 +32,7 @@ fn touch(world: &mut World, id: u32, path: &str) -> Handle {
 }
 
 /// The result of a touch that is answered without any delay.
-fn touched(world: &mut World, id: u32, path: &str) -> Option<Bytes> {
+pub(crate) fn touched(world: &mut World, id: u32, path: &str) -> Option<Bytes> {
     let handle = touch(world, id, path);
     world.checks.touched[&handle].clone()
 }

@@ -174,7 +174,7 @@ impl fmt::Display for Outcome {
 }
 
 /// Writes incompressible files of 512 KiB.
-async fn fill(node: &Node, mib: u64) {
+pub(super) async fn fill(node: &Node, mib: u64) {
     cli::put(node, "limits.cfg", "total: 2G\n").await;
     let (mut store, mut random) = (Store::of(node), ChaCha8Rng::seed_from_u64(0));
     for number in 0..mib * 2 {
@@ -185,13 +185,13 @@ async fn fill(node: &Node, mib: u64) {
 }
 
 /// It rises with each expiry, which the guest's process would survive.
-fn lease_epoch(node: &Node) -> u64 {
+pub(super) fn lease_epoch(node: &Node) -> u64 {
     let text = fs::read_to_string(node.root().run_dir().join("ha-lease")).expect("the node has a lease");
     quorate_formats::ha::LocalLease::parse(&text).epoch
 }
 
 /// Returns the QEMU process and the lease epoch, once the node's lease covers it.
-async fn start_ha_guest(node: &Node, vmid: &str) -> (i32, u64) {
+pub(super) async fn start_ha_guest(node: &Node, vmid: &str) -> (i32, u64) {
     let resource = format!("vm:{vmid}");
     create(node, vmid, &[]).await;
     ha(node, &["add", &resource]).await;

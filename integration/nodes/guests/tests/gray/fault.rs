@@ -151,7 +151,7 @@ async fn with_filter(node: &Node, rule: &str, duration: Duration) {
     filter(node, "", "").await.expect("nft removes the rule");
 }
 
-async fn tc(node: &Node, arguments: &str) {
+pub(super) async fn tc(node: &Node, arguments: &str) {
     run_ok(node, "tc", &arguments.split(' ').collect::<Vec<_>>()).await;
 }
 

@@ -43,10 +43,7 @@ pub(super) async fn catch_up_slowly(node: &Node, sources: [&Node; 2], duration: 
     // Hung gateways delay the transfer until the disk hangs.
     let gateways = sources.map(|source| process(source, "gatewayd"));
     gateways.iter().for_each(|pid| kill(*pid, Signal::SIGSTOP).expect("it runs"));
-    let configd = process(node, "configd");
-    kill(configd, Signal::SIGSTOP).expect("it runs");
-    fs::remove_dir_all(node.root().state_dir("configd")).expect("it has a store");
-    kill(configd, Signal::SIGKILL).expect("it runs");
+    restart_without_store(node);
     wait::until("a learner", is_learner).await;
 
     with_sync_delay(node, Duration::from_secs(3600), async {
@@ -56,6 +53,14 @@ pub(super) async fn catch_up_slowly(node: &Node, sources: [&Node; 2], duration: 
         is_learner().await.expect("it is still catching up");
     })
     .await;
+}
+
+/// Kills a node's configd and deletes its store. The supervisor starts another.
+pub(super) fn restart_without_store(node: &Node) {
+    let configd = process(node, "configd");
+    kill(configd, Signal::SIGSTOP).expect("it runs");
+    fs::remove_dir_all(node.root().state_dir("configd")).expect("it has a store");
+    kill(configd, Signal::SIGKILL).expect("it runs");
 }
 
 fn process(node: &Node, daemon: &str) -> Pid {

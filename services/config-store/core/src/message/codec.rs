@@ -66,6 +66,7 @@ impl Message {
             Self::Durable { .. } => 12,
             Self::Fetch { .. } => 13,
             Self::Fetched { .. } => 14,
+            Self::Demote { .. } => 15,
         }
     }
 
@@ -106,6 +107,7 @@ impl Message {
                 out.put_slice(&checksum.to_bytes());
             }
             Self::SyncRequest => {}
+            Self::Demote { round } => put_round(out, round),
             Self::Fetch { to, request: bytes } | Self::Fetched { to, response: bytes } => {
                 out.put_u32_le(to.get());
                 out.put_slice(bytes);
@@ -176,6 +178,7 @@ impl Message {
                 checksum: Checksum::from_bytes(body.array()?),
             },
             7 => Self::SyncRequest,
+            15 => Self::Demote { round: round(&mut body)? },
             8..=10 => return Self::decode_operation(kind, body),
             12 => Self::Durable {
                 epoch: body.epoch()?,

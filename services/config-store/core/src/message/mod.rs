@@ -141,8 +141,13 @@ pub enum Message {
         /// Checksum of the sender's tree.
         checksum: Checksum,
     },
-    /// The sender is in the group and requests to join the epoch.
+    /// The sender is in the group and requests to join the epoch. That also promotes a demoted sender.
     SyncRequest,
+    /// The sender is far behind, and catches up without a vote (`demotion.rs`). Level 3.
+    Demote {
+        /// The round that it blocks. The message has no effect once another round has started.
+        round: RoundId,
+    },
     /// A learner's request (`fetch.rs`). Level 2.
     Fetch {
         /// The source of the snapshot.

@@ -84,6 +84,7 @@ fn sync_messages() -> impl Strategy<Value = Message> {
             checksum: Checksum::from_bytes(sum)
         }),
         Just(Message::SyncRequest),
+        rounds().prop_map(|round| Message::Demote { round }),
         (node(), bytes()).prop_map(|(to, request)| Message::Fetch { to, request }),
         (node(), bytes()).prop_map(|(to, response)| Message::Fetched { to, response }),
     ]

@@ -58,8 +58,12 @@ impl Replica {
         let blank: BTreeSet<NodeId> =
             states.iter().filter(|(_, state)| state.is_blank()).map(|(node, _)| *node).collect();
         if blank.len() == states.len() {
-            // A new cluster, unless this node knows that it has lost its store.
-            return if self.settings.store_was_lost { blank } else { BTreeSet::new() };
+            // A new cluster, unless this node knows that it has lost its store, or was about to get one.
+            return if self.settings.store_was_lost || self.has_seen_history {
+                blank
+            } else {
+                BTreeSet::new()
+            };
         }
         match &self.view {
             // The view was lost after this replica sent its state.

@@ -14,7 +14,7 @@
 //! - Operations: `active.rs`; linearizable reads: `barriers.rs`; durability: `storing.rs`, `reports.rs`.
 //! - Electorates and the QDevice: `succession.rs`, `witness.rs`; the lineage: `reporting.rs`.
 //! - Slow members: `stragglers.rs`, `observer.rs`, `learner/`, `snapshots.rs`, `staging.rs`, `touch.rs`, `confirming.rs`.
-//! - Members without a replica: `reduced.rs`; becoming one for a hung disk: `withdrawal.rs`.
+//! - Members without a replica: `reduced.rs`; becoming one for a hung disk: `withdrawal.rs`, or for a long transfer: `demotion.rs`.
 //! - Leaving a cluster: `separated.rs`.
 
 mod active;
@@ -22,6 +22,7 @@ mod adopt;
 mod barriers;
 mod blank;
 mod confirming;
+mod demotion;
 mod learner;
 mod levels;
 mod locks;
@@ -107,6 +108,8 @@ pub struct Settings {
     pub update_timeout: Duration,
     /// How long a round waits for the last members once the others suffice, if all support learners. Default 150 ms.
     pub straggler_wait: Duration,
+    /// How long a member's transfer may block a round that needs its vote, if the others could continue alone. Default 1 s.
+    pub transfer_wait: Duration,
     /// The delay before an excluded member requests a new round. Default 5 s.
     pub rejoin_delay: Duration,
     /// Retention of the file history.
@@ -128,6 +131,7 @@ impl Settings {
             exchange_timeout: Duration::from_secs(2),
             update_timeout: Duration::from_secs(4),
             straggler_wait: Duration::from_millis(150),
+            transfer_wait: Duration::from_secs(1),
             rejoin_delay: Duration::from_secs(5),
             history: HistoryLimits::default(),
             store_was_lost: false,
@@ -190,6 +194,8 @@ pub struct Replica {
     withdrawal: Withdrawal,
     /// When this replica last left the group because of its disk.
     withdrew_at: Option<Instant>,
+    /// False from a demotion until this replica has caught up or the group changes, so that a failed one is not repeated.
+    may_demote: bool,
     /// The last view in which this replica could write.
     quorate_view: Option<QuorumView>,
     rounds: u64,
@@ -213,6 +219,8 @@ pub struct Replica {
     /// Counts this learner's snapshot transfers.
     transfers: u64,
     address_file: Option<ConfigPath>,
+    /// This replica has begun to copy another one's history, so the cluster is not new.
+    has_seen_history: bool,
     /// Blank replicas that blocked the last round (rule 7).
     wiped_nodes: BTreeSet<NodeId>,
     /// Absent nodes that blocked the last round (rules 8 and 10).
@@ -279,6 +287,7 @@ impl Replica {
             overriding_group: None,
             withdrawal: Withdrawal::default(),
             withdrew_at: None,
+            may_demote: true,
             quorate_view: None,
             rounds: 0,
             update_doublings: 0,
@@ -293,6 +302,7 @@ impl Replica {
             staging: Staging::default(),
             transfers: 0,
             address_file: None,
+            has_seen_history: false,
             wiped_nodes: BTreeSet::new(),
             awaited_nodes: Vec::new(),
             incompatible: BTreeMap::new(),
@@ -350,6 +360,7 @@ impl Replica {
             // Not within a burst, which may still contain the awaited messages.
             self.watch_stragglers(now);
             self.learn(now);
+            self.request_demotion(now);
             self.update_withdrawal(now);
         }
         self.expire_touches(now);
@@ -381,6 +392,7 @@ impl Replica {
             round,
             disk,
             unsent,
+            self.demotion_deadline(),
             self.report_deadline(),
             self.requests.next_deadline(),
             self.touches.next_deadline(),
@@ -468,7 +480,7 @@ impl Replica {
         }
     }
 
-    /// The group's current members.
+    /// The group's current members, without those that are demoted while they catch up.
     #[must_use]
     pub fn members(&self) -> &[NodeId] {
         self.group.as_ref().map_or(&[], |group| &group.members)
@@ -502,7 +514,7 @@ impl Replica {
         }
         match &self.group {
             Some(group) if !group.settled => self.stats.messages_out_of_place += 1,
-            Some(group) if group.members.contains(&from) => {
+            Some(group) if group.admits(from, &message) => {
                 self.dispatch(now, from, incarnation, serial, message);
             }
             _ => self.stats.messages_of_non_members += 1,
@@ -533,7 +545,9 @@ impl Replica {
                 state.report = report.map(|(_, report)| report);
                 self.member_state(now, from, round, state, Announcement::from_serial(serial));
             }
+            Message::SyncRequest if self.is_demoted(from) => self.promote(now, from),
             Message::SyncRequest => self.sync_request(now, from),
+            Message::Demote { round } => self.demote(now, from, round),
             Message::Fetch { to, request } => self.fetch_message(now, from, to, request),
             Message::Fetched { to, response } if to == self.settings.node => {
                 match Confirmation::decode(response.clone()) {
@@ -614,6 +628,7 @@ impl Replica {
         }
         self.detach(Reason::Mode);
         if local {
+            self.has_seen_history = false;
             self.staging.release(&mut self.builder, &self.tree);
             self.phase = Phase::Local(Ledger::new(self.tree.version(), self.tree.checksum()));
             self.resolve_requests(false);
@@ -622,6 +637,7 @@ impl Replica {
 
     /// Runs timers, commits and sends after every input.
     fn settle(&mut self, now: Instant) {
+        self.leave_epoch_if_demoted(now);
         self.act_on_timer(now);
         self.commit();
         self.announce_state();

@@ -109,7 +109,7 @@ impl Replica {
         let lineage = lineage.begin(epoch, target.version, reports.clone());
         let mut lineage =
             lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
-        lineage.anchor(target, &participants, self.members());
+        lineage.anchor(target, &participants, &self.receivers());
         if self.would_win(winner, target, epoch, &lineage) {
             tracing::warn!(node = %self.settings.node, "the others continue a history that loses to this replica's: requesting a round");
             return self.arm(now, self.settings.step);

@@ -29,6 +29,10 @@ pub(super) struct Group {
     pub(super) ring: RingId,
     /// By node id.
     pub(super) members: Vec<NodeId>,
+    /// Replicas that receive the group's messages, but do not count as members (`demotion.rs`).
+    pub(super) demoted: Vec<NodeId>,
+    /// The last round that was started with these members.
+    pub(super) round: Option<RoundId>,
     /// False from a transitional configuration to the next regular one.
     pub(super) settled: bool,
 }
@@ -83,6 +87,8 @@ pub(super) struct Update {
     pub(super) again: bool,
     /// Transfers that this replica, the winner, has yet to send.
     pub(super) jobs: VecDeque<Job>,
+    /// The bytes that it has sent of them.
+    pub(super) bytes_sent: usize,
     /// Entries that losers have requested so far.
     pub(super) wants: BTreeMap<NodeId, Vec<u64>>,
     /// The entries that this replica, a loser, needs and has received.

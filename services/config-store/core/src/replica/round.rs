@@ -59,18 +59,30 @@ impl DeliveryTime {
 }
 
 impl Replica {
-    pub(super) fn group_changed(&mut self, now: Instant, ring: RingId, mut members: Vec<NodeId>) {
+    pub(super) fn group_changed(&mut self, now: Instant, ring: RingId, members: Vec<NodeId>) {
         if !self.wants_group() || matches!(self.phase, Phase::Local(_)) {
             return;
         }
         if !members.contains(&self.settings.node) {
             return self.detach(Reason::GroupChanged);
         }
+        self.may_demote = true;
+        self.enter_group(now, ring, members, Vec::new());
+    }
+
+    /// Ends the epoch or the round, and starts over with these members.
+    pub(super) fn enter_group(
+        &mut self,
+        now: Instant,
+        ring: RingId,
+        mut members: Vec<NodeId>,
+        demoted: Vec<NodeId>,
+    ) {
         members.sort_unstable();
         members.dedup();
         self.outbox.reset();
         self.delivery = DeliveryTime::default();
-        self.group = Some(Group { ring, members, settled: true });
+        self.group = Some(Group { ring, members, demoted, round: None, settled: true });
         self.levels.confirmed.clear();
         self.wiped_nodes.clear();
         self.awaited_nodes.clear();
@@ -81,6 +93,9 @@ impl Replica {
         (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);
         self.enter(Phase::Waiting, Reason::GroupChanged);
         self.recount();
+        if self.is_demoted(self.settings.node) {
+            return self.await_round(now);
+        }
         self.arm(now, Duration::ZERO);
     }
 
@@ -100,7 +115,7 @@ impl Replica {
         let settled = self.group.as_ref().is_some_and(|group| group.settled);
         let right_ring =
             self.group.as_ref().map(|group| group.ring) == self.view.as_ref().map(|view| view.ring);
-        settled && right_ring && self.check_quorum().is_ok()
+        settled && right_ring && !self.is_demoted(self.settings.node) && self.check_quorum().is_ok()
     }
 
     pub(super) fn may_act_on_timer(&self) -> bool {
@@ -199,12 +214,13 @@ impl Replica {
         if round.starter == self.settings.node {
             self.delivery.note_delivered(now);
         }
-        let Some(group) = &self.group else { return };
+        let Some(group) = &mut self.group else { return };
         let known = participants.iter().all(|node| group.members.contains(node));
         if ring != group.ring || !known || participants.is_empty() || matches!(self.phase, Phase::Failed) {
             self.stats.messages_out_of_place += 1;
             return;
         }
+        group.round = Some(round);
         self.stats.rounds_started += 1;
         // The timer fires on one member only, so the backoff is applied here, where all members see it.
         if matches!(&self.phase, Phase::Update(update) if participants.len() >= update.participants.len()) {
@@ -227,8 +243,9 @@ impl Replica {
             // A round that was started before its starter knew this replica ignores its feature level, so it must request another.
             let is_stale =
                 matches!(self.phase, Phase::Exchange(_)) && !self.responders.contains(&round.starter);
-            let observes = self.was_invited && !is_stale && self.support_learners([]);
-            if observes && !self.has_announced {
+            let is_demoted = self.is_demoted(self.settings.node);
+            let observes = is_demoted || (self.was_invited && !is_stale && self.support_learners([]));
+            if observes && !is_demoted && !self.has_announced {
                 self.send_state(round, &participants);
             }
             let observer = observes.then(|| Box::new(Observer::new(round, participants, proposal)));

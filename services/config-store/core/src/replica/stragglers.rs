@@ -22,7 +22,7 @@ const QUICK_STEP: Duration = Duration::from_millis(50);
 /// Upper bound of the backoff of the wait for stragglers. It is below every timeout of a step.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The largest transfer that the other participants wait for, in bytes.
-const ROUND_TRANSFER_MAX: usize = 64 * 1024;
+pub(super) const ROUND_TRANSFER_MAX: usize = 64 * 1024;
 /// About the size of a log record, or of an entry without its content.
 const ITEM_BYTES: usize = 128;
 
@@ -52,7 +52,7 @@ enum Remedy {
 /// Times one step of a round: the states, or the `Ready` messages.
 #[derive(Debug)]
 pub(super) struct StepTimer {
-    started: Instant,
+    pub(super) started: Instant,
     due: Option<(Remedy, Instant)>,
     /// This replica has sent a new start, which ends the round.
     pub(super) has_restarted: bool,

@@ -20,7 +20,7 @@ use super::{
     phase::{Active, EpochStart, Phase, Update},
     reports::Reports,
     round::DeliveryTime,
-    stragglers::StepTimer,
+    stragglers::{ROUND_TRANSFER_MAX, StepTimer},
 };
 use crate::{
     ack::Ledger,
@@ -69,6 +69,7 @@ impl Replica {
             ready: BTreeSet::new(),
             again: exchange.again,
             jobs,
+            bytes_sent: 0,
             wants: BTreeMap::new(),
             catch_up,
             received: Received::default(),
@@ -212,11 +213,19 @@ impl Replica {
     }
 
     /// Sends the winner's pending transfers while the send window is open.
+    ///
+    /// No more is in flight than has been delivered, so on a slow ring, the next round does not wait long behind an abandoned transfer.
     pub(super) fn send_pieces(&mut self) {
         while self.outbox.has_room() {
             let Phase::Update(update) = &mut self.phase else { return };
             let Some(job) = update.jobs.front_mut() else { return };
-            let piece = job.next_piece(&self.tree, &self.log, PIECE_MAX);
+            let in_flight = self.outbox.bytes_in_flight();
+            let window = update.bytes_sent.saturating_sub(in_flight).max(ROUND_TRANSFER_MAX);
+            if in_flight >= window {
+                return;
+            }
+            let piece = job.next_piece(&self.tree, &self.log, window.min(PIECE_MAX));
+            update.bytes_sent += piece.bytes.len();
             if piece.last {
                 update.jobs.pop_front();
             }
@@ -241,6 +250,7 @@ impl Replica {
         if first && kind != StreamKind::Entries {
             update.received = Received::default();
         }
+        self.has_seen_history |= !update.target.is_blank();
         self.stats.transfer_bytes_received += bytes.len() as u64;
         if let Err(error) = update.received.add(bytes) {
             return self.cannot_catch_up(now, &error.to_string());
@@ -304,7 +314,7 @@ impl Replica {
         let lineage = self.lineage.clone().begin(epoch, target.version, reports.clone());
         let mut lineage =
             lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
-        lineage.anchor(&target, &participants, self.members());
+        lineage.anchor(&target, &participants, &self.receivers());
         self.become_witness();
         self.levels.agree(&participants);
         let has_learners = self.support_learners(&participants);
@@ -357,6 +367,7 @@ impl Replica {
             confirmations: Confirmations::default(),
         }));
         self.start_at = None;
+        self.may_demote = true;
         self.delivery = DeliveryTime::default();
         (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);
         self.epoch_members =

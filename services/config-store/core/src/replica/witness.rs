@@ -61,7 +61,9 @@ impl Replica {
 
     /// Under `two_node`, an epoch of the current ring suffices, even if the view came after its round.
     pub(super) fn follow_two_node(&mut self) {
-        let is_current = matches!(self.phase, Phase::Active(_)) && self.view_of_ring().is_some();
+        let is_current = matches!(self.phase, Phase::Active(_))
+            && self.view_of_ring().is_some()
+            && !self.is_demoted(self.settings.node);
         if let Some(tenure @ Tenure::TwoNode(_)) = self.tenure().filter(|_| is_current) {
             self.synced_tenure = Some(tenure);
         }

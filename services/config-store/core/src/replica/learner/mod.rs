@@ -184,6 +184,7 @@ impl Replica {
         let confirms = |node: &NodeId| {
             self.levels.supported_by(*node).min(self.settings.level) >= Feature::LearnerTouches.level()
         };
+        self.has_seen_history = true;
         let confirmers = Confirmers(start.participants.iter().copied().filter(confirms).collect());
         self.phase = Phase::Learning(Box::new(Learner {
             confirmers,
