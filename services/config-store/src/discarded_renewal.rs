@@ -5,7 +5,10 @@
 
 use std::time::Duration;
 
-use config_store_core::ConflictItem;
+use config_store_core::{
+    ConflictItem,
+    status::{DISCARDED_RENEWAL_KEY, VALUE_MAX},
+};
 use quorate_formats::{
     guest::lease::{self, Lease},
     ha::{
@@ -18,8 +21,8 @@ use tokio::sync::watch;
 
 use crate::{error::Error, handle::ReplicaHandle, status::Status};
 
-/// The key in the status store. Its value has the format of `lrm_status`.
-const KEY: &str = "discarded-ha-renewal";
+/// The field that replaces lists of guests that are too long. guestd then assumes that any guest may run on the node.
+const ANY_GUEST: &str = "any_guest";
 /// The first delay while an announced copy is not stored.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -36,7 +39,7 @@ pub(crate) async fn keep_published(
         // The driver reports a store that fails.
         let read = last_renewal(node.as_str(), &replica).await.ok();
         if let Some((_, Some(renewal))) = &read
-            && let Err(error) = store.publish(KEY, status::print(renewal).into())
+            && let Err(error) = store.publish(DISCARDED_RENEWAL_KEY, encode(renewal).into())
         {
             tracing::error!(%error, "cannot publish the discarded HA renewal");
         }
@@ -46,6 +49,17 @@ pub(crate) async fn keep_published(
             () = tokio::time::sleep(delay), if !is_complete => delay.saturating_mul(2),
         };
     }
+}
+
+/// The value to publish, in the format of `lrm_status`. It always fits into the status store.
+fn encode(renewal: &AgentStatus) -> String {
+    let whole = status::print(renewal);
+    if whole.len() <= VALUE_MAX {
+        return whole;
+    }
+    let mut summary = AgentStatus { timestamp: renewal.timestamp, ..AgentStatus::default() };
+    summary.other.insert(ANY_GUEST.to_owned(), serde_json::Value::Bool(true));
+    status::print(&summary)
 }
 
 /// The number of the newest copy, and the last renewal in all copies.
@@ -85,6 +99,10 @@ fn renewal_in<'a>(node: &str, files: impl Iterator<Item = (String, &'a [u8])>) -
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
+    use config_store_core::status::StatusStore;
+
     use super::*;
 
     #[test]
@@ -107,5 +125,25 @@ mod tests {
             (9, ["101", "102"].map(|it| it.parse().unwrap()).into())
         );
         assert_eq!(of("hp2"), None);
+    }
+
+    #[test]
+    fn a_renewal_with_too_many_guests_is_published_for_any_guest() {
+        let renewal = |guests: u32| AgentStatus {
+            timestamp: 9,
+            guarded: (100_000..100_000 + guests)
+                .map(|vmid| vmid.to_string().parse::<Sid>().unwrap())
+                .collect(),
+            ..AgentStatus::default()
+        };
+        let published = |renewal: &AgentStatus| {
+            let mut store = StatusStore::new("hp1", 1);
+            store.publish(Instant::now(), DISCARDED_RENEWAL_KEY, encode(renewal).into()).unwrap();
+            let value = store.value(None, "discarded-ha-renewal").unwrap();
+            status::parse::<AgentStatus>(&String::from_utf8_lossy(value)).unwrap()
+        };
+        assert_eq!(published(&renewal(2700)), renewal(2700));
+        let summary = status::parse::<AgentStatus>(r#"{"timestamp":9,"any_guest":true}"#).unwrap();
+        assert_eq!(published(&renewal(2800)), summary);
     }
 }

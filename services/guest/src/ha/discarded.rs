@@ -13,6 +13,8 @@ use crate::{error::Error, registry::Guests};
 
 /// The key under which the member's configd has published that renewal.
 const KEY: &str = "discarded-ha-renewal";
+/// The field that it publishes instead of lists of guests that are too long: any guest may run on the member.
+const ANY_GUEST: &str = "any_guest";
 
 /// Whether a discarded renewal may keep the guest running on `node`. Needs only the local configd.
 pub(super) async fn may_run(guests: &Guests, vmid: Vmid, node: &NodeName) -> Result<bool, Error> {
@@ -29,7 +31,9 @@ pub(super) async fn may_run(guests: &Guests, vmid: Vmid, node: &NodeName) -> Res
 
 /// Whether `discarded` is the node's last renewal, and lets the guest run for longer than `stored` claims.
 fn outlives(sid: Sid, discarded: &AgentStatus, stored: &AgentStatus) -> bool {
-    let is_extended = if discarded.guarded.contains(&sid) {
+    let is_extended = if discarded.other.contains_key(ANY_GUEST) {
+        true
+    } else if discarded.guarded.contains(&sid) {
         discarded.lifetime() > stored.lifetime()
     } else {
         discarded.exempt.contains(&sid) || stored.guarded.contains(&sid)
@@ -61,6 +65,19 @@ mod tests {
             ("a longer lease", "100", renewal(9, 600, "100", ""), true),
         ] {
             assert_eq!(outlives(sid.parse().unwrap(), &discarded, &stored), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_last_renewal_without_its_lists_extends_every_guest() {
+        let parse = |text: &str| status::parse::<AgentStatus>(text).unwrap();
+        let discarded = parse(r#"{"timestamp":9,"any_guest":true}"#);
+        let older = parse(r#"{"timestamp":7,"guarded":["vm:100"]}"#);
+        let newer = parse(r#"{"timestamp":10,"guarded":["vm:100"]}"#);
+        for vmid in ["100", "101"] {
+            let sid = vmid.parse::<Sid>().unwrap();
+            assert!(outlives(sid, &discarded, &older), "{vmid}");
+            assert!(!outlives(sid, &discarded, &newer), "{vmid}");
         }
     }
 }

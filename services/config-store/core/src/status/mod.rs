@@ -56,6 +56,9 @@ pub const RRD_PREFIX: &str = "rrd/";
 pub const NODE_IP: &str = "nodeip";
 /// The key under which each node publishes its corosync.conf state: see [`crate::conf_change`].
 pub const CONF_STATE_KEY: &str = "corosync.conf";
+/// The key under which a node publishes an HA renewal that a merge has discarded. It does not count towards the node's
+/// quota, because a guest could run twice if it were missing.
+pub const DISCARDED_RENEWAL_KEY: &str = "discarded-ha-renewal";
 
 /// An event from the process group.
 #[derive(Debug, Clone)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{NODE_BYTES_MAX, NODE_KEYS_MAX, message::ValueItem};
+use super::{DISCARDED_RENEWAL_KEY, NODE_BYTES_MAX, NODE_KEYS_MAX, message::ValueItem};
 
 /// A value and how often it changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,13 +46,19 @@ impl Values {
         self.held.keys()
     }
 
-    /// Whether a value of this size has room.
+    /// Whether a value of this size has room. [`DISCARDED_RENEWAL_KEY`] always has, and takes none from other keys.
     pub(super) fn has_room(&self, key: &str, size: usize) -> bool {
+        if key == DISCARDED_RENEWAL_KEY {
+            return true;
+        }
+        let (exempt_keys, exempt_bytes) = self
+            .get(DISCARDED_RENEWAL_KEY)
+            .map_or((0, 0), |value| (1, DISCARDED_RENEWAL_KEY.len() + value.len()));
         let (keys, bytes) = match self.held.get(key) {
             Some(held) => (self.held.len(), self.bytes - held.value.len()),
             None => (self.held.len() + 1, self.bytes + key.len()),
         };
-        keys <= NODE_KEYS_MAX && bytes + size <= NODE_BYTES_MAX
+        keys <= NODE_KEYS_MAX + exempt_keys && bytes + size <= NODE_BYTES_MAX + exempt_bytes
     }
 
     /// Applies a value set by the node's process `incarnation`. Returns whether anything changed.
@@ -164,5 +170,21 @@ mod tests {
         assert_eq!(values.held.len(), NODE_KEYS_MAX);
         assert!(values.has_room("0", 9), "what is there may change");
         assert!(!values.has_room("0", NODE_BYTES_MAX));
+    }
+
+    #[test]
+    fn a_discarded_renewal_is_outside_the_quota() {
+        let mut values = Values::default();
+        for number in 1..NODE_KEYS_MAX as u64 {
+            values.set(1, item(&number.to_string(), number, "x"));
+        }
+        let rest = NODE_BYTES_MAX - values.bytes - "last".len();
+        let last = ValueItem { key: "last".into(), revision: 0, value: Some(vec![b'x'; rest].into()) };
+        assert!(values.set(1, last));
+
+        assert!(values.set(2, item(DISCARDED_RENEWAL_KEY, 1, "{}")));
+        assert!(values.has_room("last", rest));
+        assert!(!values.has_room("last", rest + 1));
+        assert!(!values.has_room("new", 1));
     }
 }
