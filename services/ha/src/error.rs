@@ -58,6 +58,12 @@ impl Error {
         matches!(self, Self::Upstream(error) if error.status().code() == Code::ResourceExhausted)
     }
 
+    /// Whether a well-formed transaction was rejected for the size of one file, or of all its files together.
+    pub(crate) fn is_too_large(&self) -> bool {
+        let Self::Upstream(error) = self else { return false };
+        matches!(status::reason_of(error.status()), Some(Reason::FileTooLarge | Reason::TransactionInvalid))
+    }
+
     /// Whether a write has timed out unsent, because the replicas are synchronizing.
     pub(crate) fn is_unsent(&self) -> bool {
         matches!(self, Self::Upstream(error) if status::reason_of(error.status()) == Some(Reason::Synchronising))

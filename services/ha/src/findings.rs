@@ -1,4 +1,4 @@
-//! Findings about HA guests that should run and do not. They follow from the manager's status, and are the same on every node.
+//! Findings about HA guests that should run and do not. They follow from the manager's status, or from a failure to write it.
 
 use std::{
     collections::BTreeMap,
@@ -6,7 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use ha_core::{Sid, manager::Health, resources::RequestedState, status::State};
+use ha_core::{
+    Sid,
+    manager::Health,
+    resources::RequestedState,
+    status::{MANAGER, State},
+};
 use parking_lot::Mutex;
 use quorate_daemon::findings::{Finding, checked, error};
 use quorate_types::Reason;
@@ -48,6 +53,13 @@ impl Check {
             return Err("the node has no quorum");
         }
         let (mut findings, mut blocked_since) = (Vec::new(), self.blocked_since.lock());
+        if let Some(cause) = &view.size_error {
+            let reason = format!(
+                "HA cannot start, move or recover any guest, because the manager cannot write its status: {cause}"
+            );
+            let remedy = "raise 'file' in /etc/pve/limits.cfg, up to 4M, or remove HA resources with 'ha-manager remove'";
+            findings.push(error(Reason::HaGuestBlocked, "", &format!("file:{MANAGER}"), reason, remedy));
+        }
         let before = std::mem::take(&mut *blocked_since);
         for (&sid, resource) in files.resources() {
             let object = format!("guest:{}", sid.vmid());
@@ -109,7 +121,7 @@ fn obstacle(view: &StatusView, sid: Sid) -> Option<(String, String)> {
 
 #[cfg(test)]
 mod tests {
-    use ha_core::{File, resources, status::MANAGER};
+    use ha_core::{File, resources};
 
     use super::*;
     use crate::mirror::Snapshot;
@@ -149,5 +161,18 @@ mod tests {
             let counts = [now, now + GRACE].map(|time| check.evaluate(&view, time).unwrap().len());
             assert_eq!(counts, expected, "{wanted}, {state}, {health:?}");
         }
+    }
+
+    #[test]
+    fn a_manager_status_that_is_too_large_is_reported_with_its_remedy() {
+        let cause = "the file 'ha/manager_status' would have 1048577 bytes, at most 1048576 are allowed";
+        let view =
+            StatusView { size_error: Some(cause.to_owned()), ..view("started", "started", Health::Online) };
+        let check = Check::new("hp1".to_owned(), watch::channel(view.clone()).1);
+        let findings = check.evaluate(&view, Instant::now()).unwrap();
+        assert_eq!(findings.len(), 1);
+        assert_eq!(findings[0].object, "file:ha/manager_status");
+        assert!(findings[0].reason.ends_with(cause));
+        assert!(findings[0].way_out.contains("limits.cfg"));
     }
 }

@@ -47,7 +47,8 @@ impl Planner {
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
         let mut manager = Manager::new(&self.name);
         let mut rule_errors = RuleErrors::default();
-        let mut commit: Option<Pin<Box<dyn Future<Output = ()> + Send>>> = None;
+        let mut commit: Option<Pin<Box<dyn Future<Output = Option<String>> + Send>>> = None;
+        let mut size_error: Option<String> = None;
         loop {
             let snapshot = self.snapshots.borrow_and_update().clone();
             let cluster = self.clusters.borrow_and_update().clone();
@@ -84,7 +85,9 @@ impl Planner {
                 manager.store_not_writable();
             } else if commit.is_none() {
                 let edits = manager.round(now, files, &view);
-                if !edits.is_empty() {
+                if edits.is_empty() {
+                    size_error = None;
+                } else {
                     let decisions = manager.take_decisions();
                     commit = Some(Box::pin(self.commit(files.clone(), edits, decisions, lease)));
                 }
@@ -95,9 +98,22 @@ impl Planner {
                 self.metrics.services(files.manager());
             }
             let (node, rule_errors) = (self.name.clone(), rule_errors.messages.clone());
-            self.views.send_replace(StatusView { node, snapshot, cluster, health, rule_errors });
+            self.views.send_replace(StatusView {
+                node,
+                snapshot,
+                cluster,
+                health,
+                rule_errors,
+                size_error: size_error.clone(),
+            });
             tokio::select! {
-                Some(()) = futures_util::future::OptionFuture::from(commit.as_mut()) => commit = None,
+                Some(rejection) = futures_util::future::OptionFuture::from(commit.as_mut()) => {
+                    commit = None;
+                    if let (None, Some(reason)) = (&size_error, &rejection) {
+                        tracing::error!(%reason, "the manager's transaction is too large; see 'pvecm doctor'");
+                    }
+                    size_error = rejection;
+                }
                 Ok(()) = self.snapshots.changed() => {}
                 Ok(()) = self.clusters.changed() => {}
                 Ok(()) = self.facts.changed() => {}
@@ -107,20 +123,21 @@ impl Planner {
         }
     }
 
-    /// Commits a round's edits, which are based on `files`.
+    /// Commits a round's edits, which are based on `files`. Returns the config store's message if they are too large.
     fn commit(
         &self,
         files: Files,
         edits: Vec<Edit>,
         decisions: Vec<String>,
         lease: Duration,
-    ) -> impl Future<Output = ()> + Send + use<> {
+    ) -> impl Future<Output = Option<String>> + Send + use<> {
         let (store, metrics, mut snapshots) = (
             self.store.with_write_timeout(times::write_timeout(lease)),
             self.metrics.clone(),
             self.snapshots.clone(),
         );
         async move {
+            let mut size_error = None;
             match store.transact(&edits).await {
                 Ok(_) => {
                     metrics.fenced(&edits);
@@ -129,6 +146,7 @@ impl Planner {
                 Err(error) if error.is_conflict() => {
                     tracing::debug!(reason = %error, "the manager's transaction conflicted with a concurrent write");
                 }
+                Err(error) if error.is_too_large() => size_error = Some(error.to_string()),
                 Err(error) => tracing::warn!(reason = %error, "the manager's transaction failed"),
             }
             // A round on the same files would repeat the transaction.
@@ -137,6 +155,7 @@ impl Planner {
             let _ =
                 tokio::time::timeout(RESULT_WAIT, async { snapshots.wait_for(has_changed).await.is_ok() })
                     .await;
+            size_error
         }
     }
 }

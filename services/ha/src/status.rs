@@ -28,6 +28,8 @@ pub(crate) struct StatusView {
     pub(crate) health: BTreeMap<String, Health>,
     /// The rules that are not in force.
     pub(crate) rule_errors: Arc<Vec<String>>,
+    /// The config store's message, while it rejects the transactions of this node's manager as too large.
+    pub(crate) size_error: Option<String>,
 }
 
 pub(crate) fn time(seconds: u64) -> Option<Timestamp> {
