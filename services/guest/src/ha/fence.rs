@@ -89,7 +89,7 @@ pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationTok
         let (mut interval, earlier) = (SLOW_INTERVAL, std::mem::take(&mut faults));
         for (vmid, epoch) in guarded {
             let verdict =
-                epoch.map_or(Verdict::Suspend, |epoch| verdict_since(lease.as_ref(), vmid, epoch, now));
+                epoch.map_or(Verdict::Suspend, |epoch| verdict_since(lease.as_deref(), vmid, epoch, now));
             let verdict = if is_stale { defer_to_guard(&guests, vmid, verdict) } else { verdict };
             if !lasts(verdict, SLOW_INTERVAL + PAUSE_AHEAD) {
                 interval = FAST_INTERVAL;
@@ -187,7 +187,7 @@ pub(super) fn verdict(guests: &Guests, vmid: Vmid) -> Verdict {
     };
     let now = since_boot();
     let (lease, is_stale) = super::read_lease(guests);
-    let verdict = verdict_since(lease.as_ref(), vmid, epoch, now);
+    let verdict = verdict_since(lease.as_deref(), vmid, epoch, now);
     if is_stale { defer_to_guard(guests, vmid, verdict) } else { verdict }
 }
 

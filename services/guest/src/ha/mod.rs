@@ -34,6 +34,7 @@ mod volume_marks;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
+    sync::Arc,
 };
 
 use quorate_daemon::{clock::since_boot, status};
@@ -76,7 +77,7 @@ impl HaState {
 }
 
 /// This node's HA lease, as published by its agent.
-pub(crate) fn local_lease(guests: &Guests) -> LocalLease {
+pub(crate) fn local_lease(guests: &Guests) -> Arc<LocalLease> {
     read_lease(guests).0.unwrap_or_default()
 }
 
@@ -86,7 +87,7 @@ pub(crate) fn has_watchdog(guests: &Guests) -> bool {
 }
 
 /// The lease, unless it has never been readable, and whether this read has failed.
-fn read_lease(guests: &Guests) -> (Option<LocalLease>, bool) {
+fn read_lease(guests: &Guests) -> (Option<Arc<LocalLease>>, bool) {
     // Locked during the read, so that an older copy never replaces a newer one.
     let mut cache = guests.ha_lease.lock();
     let lease = cache.update(since_boot(), fs::read(guests.root.run_dir().join(LocalLease::FILE)));

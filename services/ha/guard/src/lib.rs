@@ -32,6 +32,7 @@ use std::{
     },
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::Arc,
     time::Duration,
 };
 
@@ -123,7 +124,7 @@ fn log(message: &str) {
 }
 
 /// The lease in the node's `run/quorate`; expired if the file is missing or invalid. Fails only while `cache` is empty.
-fn read_lease(cache: &mut LeaseCache, run_dir: &Path, now: Moment) -> io::Result<LocalLease> {
+fn read_lease(cache: &mut LeaseCache, run_dir: &Path, now: Moment) -> io::Result<Arc<LocalLease>> {
     let path = run_dir.join(LocalLease::FILE);
     let read = fs::read(&path);
     let kind = read.as_ref().err().map_or(io::ErrorKind::Other, io::Error::kind);

@@ -99,7 +99,8 @@ impl Feeder {
     fn start(run_dir: &Path, now: Moment, open: impl FnOnce() -> io::Result<Device>) -> io::Result<Self> {
         let (mut survivors, mut lease) = (Survivors::new(run_dir), LeaseCache::default());
         // Opening the device would postpone the reset that a previous feeder left pending.
-        if let Some(guest) = survivors.find(&read_lease(&mut lease, run_dir, now)?, now) {
+        let current = read_lease(&mut lease, run_dir, now)?;
+        if let Some(guest) = survivors.find(&current, now) {
             return Err(io::Error::other(format!(
                 "guest {guest} is still running although its lease has ended; kill it or reboot"
             )));

@@ -9,6 +9,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    sync::Arc,
     time::Duration,
 };
 
@@ -159,28 +160,73 @@ impl LocalLease {
     }
 }
 
+/// Splits a text that begins as [`LocalLease::print`] writes it into `until`, `extended_until` and the other lines.
+fn split_times(text: &str) -> Option<(Moment, Moment, &str)> {
+    let (until, rest) = text.strip_prefix("until_ms: ")?.split_once('\n')?;
+    let (extended_until, rest) = rest.strip_prefix("extended_until_ms: ")?.split_once('\n')?;
+    Some((Moment::from_millis(until.parse().ok()?), Moment::from_millis(extended_until.parse().ok()?), rest))
+}
+
+/// A text and its [parsed](LocalLease::parse) lease.
+///
+/// The file lists all guests and is polled for each of them, so parsing every read would take quadratic time per node. Most
+/// reads find the same text, and a routine renewal changes only the times.
+#[derive(Debug, Default)]
+struct Parsed {
+    text: String,
+    lease: Arc<LocalLease>,
+    /// The text is valid, and only its first two lines have the keys of the times.
+    has_leading_times: bool,
+}
+
+impl Parsed {
+    fn set(&mut self, text: String) {
+        if text == self.text {
+            return;
+        }
+        match (split_times(&self.text), split_times(&text)) {
+            (Some((_, _, known)), Some((until, extended_until, rest)))
+                if self.has_leading_times && rest == known =>
+            {
+                let lease = Arc::make_mut(&mut self.lease);
+                (lease.until, lease.extended_until) = (until, extended_until);
+            }
+            (_, times) => {
+                self.lease = Arc::new(LocalLease::parse(&text));
+                // An invalid text has epoch 0.
+                self.has_leading_times =
+                    self.lease.epoch > 0 && times.is_some_and(|(_, _, rest)| !rest.contains("until_ms"));
+            }
+        }
+        self.text = text;
+    }
+}
+
 /// A reader's last copy of the lease file, so that a failed read (`EMFILE`, `ENOMEM`) does not count as a revocation.
 ///
 /// The agent may shorten the lease or withdraw an exemption at any time after a read. It does that before it sends a renewal,
 /// which rules out a takeover for at least [`LEASE_MIN`]. The copy therefore allows nothing for longer than that.
 #[derive(Debug, Default)]
 pub struct LeaseCache {
-    /// The file's text, and when its read began.
-    last: Option<(String, Moment)>,
+    last: Parsed,
+    /// When the read of that copy began.
+    read_at: Option<Moment>,
     is_stale: bool,
 }
 
 impl LeaseCache {
     /// Takes the result of a read that began at `now`, and returns the lease; `None` if no read has succeeded yet.
-    pub fn update(&mut self, now: Moment, read: io::Result<Vec<u8>>) -> Option<LocalLease> {
+    pub fn update(&mut self, now: Moment, read: io::Result<Vec<u8>>) -> Option<Arc<LocalLease>> {
         self.is_stale = read.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::NotFound);
         if !self.is_stale {
-            self.last = Some((String::from_utf8(read.unwrap_or_default()).unwrap_or_default(), now));
+            self.last.set(String::from_utf8(read.unwrap_or_default()).unwrap_or_default());
+            self.read_at = Some(now);
         }
-        let (text, read_at) = self.last.as_ref()?;
-        let mut lease = LocalLease::parse(text);
+        let end = self.read_at? + LEASE_MIN;
+        let mut lease = Arc::clone(&self.last.lease);
         if self.is_stale {
-            let end = *read_at + LEASE_MIN;
+            // This clones it, so the cache keeps the file's own values.
+            let lease = Arc::make_mut(&mut lease);
             lease.until = lease.until.max(lease.extended_until).min(now + lease.left(now)).min(end);
             lease.extended_until = Moment::ZERO;
             // An exemption sets no timer, so it must end at the last poll before that time.
@@ -266,7 +312,10 @@ mod tests {
         ] {
             let mut cache = LeaseCache::default();
             let text = format!("until_ms: {until}000\nepoch: 5\nexempt: {exempt}\nguarded: vm:100\n");
-            assert_eq!(cache.update(at(100), Ok(text.clone().into_bytes())), Some(LocalLease::parse(&text)));
+            assert_eq!(
+                cache.update(at(100), Ok(text.clone().into_bytes())),
+                Some(Arc::new(LocalLease::parse(&text)))
+            );
             let lease = cache.update(at(now), Err(io::ErrorKind::OutOfMemory.into())).unwrap();
             assert_eq!(lease.verdict(sid, 5, at(now)), verdict, "{until} {exempt} {now}");
             assert!(cache.is_stale());
@@ -292,7 +341,79 @@ mod tests {
         assert_eq!(cache.update(Moment::ZERO, Err(io::ErrorKind::OutOfMemory.into())), None);
         cache.update(Moment::ZERO, Ok(b"until_ms: 10000\nepoch: 5\nguarded: vm:100\n".to_vec()));
         let missing = cache.update(Moment::ZERO, Err(io::ErrorKind::NotFound.into()));
-        assert_eq!((missing, cache.is_stale()), (Some(LocalLease::default()), false));
+        assert_eq!((missing, cache.is_stale()), (Some(Arc::new(LocalLease::default())), false));
+    }
+
+    #[test]
+    fn the_cache_returns_the_result_of_a_full_parse_after_any_earlier_text() {
+        let heads = [
+            "",
+            "until_ms: 10000\n",
+            "until_ms: 10000\nextended_until_ms: 0\n",
+            "until_ms: 12000\nextended_until_ms: 0\n",
+            "until_ms: 12000\nextended_until_ms: 9000000\n",
+            "until_ms: +7\nextended_until_ms: 007\n",
+            "until_ms: x\nextended_until_ms: 0\n",
+            "until_ms: 99999999999999999999\nextended_until_ms: 0\n",
+            "until_ms: 12000\r\nextended_until_ms: 0\r\n",
+            "until_ms: 12000\rrevoked: vm:100\nextended_until_ms: 0\n",
+        ];
+        let tails = [
+            "",
+            "epoch: 5\n",
+            "guarded: vm:100\n",
+            "epoch: 0\nguarded: vm:100\n",
+            "epoch: 5\nguarded: vm:100\n",
+            "epoch: 5\nguarded: ct:100\n",
+            "epoch: 6\nguarded: vm:100\n",
+            "epoch: 5\ncontinued: vm:100=3\nexempt: vm:100\nguarded: vm:100\n",
+            "epoch: 5\nrevoked: vm:100\nguarded: vm:100\n",
+            "epoch: 5\nguarded: vm:100\nuntil_ms: 10000\n",
+            "epoch: 5\nguarded: vm:100\n extended_until_ms : 0\n",
+        ];
+        let texts: Vec<String> =
+            heads.iter().flat_map(|head| tails.map(|tail| [*head, tail].concat())).collect();
+        let mut cache = LeaseCache::default();
+        for first in &texts {
+            for second in &texts {
+                for text in [first, second] {
+                    let lease = cache.update(Moment::ZERO, Ok(text.clone().into_bytes())).unwrap();
+                    // Unlike `==`, this compares the kinds of the guests too.
+                    assert_eq!(lease.print(), LocalLease::parse(text).print(), "{first:?}, {second:?}");
+                    // The limits of a failed read must not reach the next result.
+                    cache.update(LEASE_MIN, Err(io::ErrorKind::OutOfMemory.into()));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_renewal_is_not_parsed_and_leaves_earlier_results_unchanged() {
+        let (at, sid) = (Duration::from_secs, "vm:100".parse::<Sid>().unwrap());
+        let mut cache = LeaseCache::default();
+        let mut read = |until| {
+            let lease =
+                LocalLease { until: at(until), epoch: 5, guarded: [sid].into(), ..LocalLease::default() };
+            cache.update(Moment::ZERO, Ok(lease.print().into_bytes())).unwrap()
+        };
+        // A parse allocates the new lease before it frees the old one.
+        let address = Arc::as_ptr(&read(10));
+        assert_eq!(Arc::as_ptr(&read(10)), address);
+        let earlier = read(12);
+        assert_eq!(Arc::as_ptr(&earlier), address);
+        assert_eq!((read(14).until, earlier.until), (at(14), at(12)));
+    }
+
+    #[test]
+    fn an_unchanged_file_restarts_the_time_that_a_failed_read_is_bridged() {
+        let at = Duration::from_secs;
+        let text = LocalLease { until: at(200), epoch: 5, ..LocalLease::default() }.print();
+        let mut cache = LeaseCache::default();
+        for now in [100, 150] {
+            cache.update(at(now), Ok(text.clone().into_bytes()));
+        }
+        let copy = cache.update(at(151), Err(io::ErrorKind::OutOfMemory.into())).unwrap();
+        assert_eq!(copy.until, at(160));
     }
 
     #[test]
