@@ -389,6 +389,7 @@ fn store_messages() -> Vec<Vec<u8>> {
         },
         Message::SyncRequest,
         Message::Demote { round },
+        Message::Received { round, bytes: 1 },
         Message::Operation { epoch, head: head.clone(), content: bytes.clone() },
         Message::Part { epoch, request, index: 0, content: bytes },
         Message::OperationOfParts { epoch, request, parts: 1, head: head.clone() },

@@ -32,6 +32,8 @@ pub(crate) const LINEAGE_KEY: &[u8] = b"lineage";
 const NODES_MAX: usize = 4096;
 /// Set beside a report's witness flag if the fields about corosync.conf follow.
 const HAS_CONF: u8 = 2;
+/// The flag for [`Report::can_continue`].
+const CAN_CONTINUE: u8 = 4;
 /// The caller that stores a local corosync.conf that overrides the quorum. clusterd also recognizes an override by it.
 pub const OVERRIDING_CALLER: &str = "configd:override";
 /// The digest of an overriding corosync.conf that another member has, and that this node knows only by its effect on the votes.
@@ -327,6 +329,8 @@ pub struct Report {
     pub asserts_override: bool,
     /// The sender has held the QDevice's vote without a gap since an epoch in which it took part.
     pub is_witness: bool,
+    /// The sender is a witness, is about to be one, or writes under an override. It only decides whether a demotion is useful.
+    pub can_continue: bool,
     /// The version of the entry corosync.conf in the sender's tree; 0 if there is none.
     pub conf_version: u64,
     /// The digest of the sender's local file, if the ring is quorate only because it overrides that entry; or [`REMOTE_EDIT`].
@@ -339,7 +343,10 @@ impl Report {
         out.put_nodes(&Vec::from_iter(self.overridden.iter().copied()));
         out.put_u8(self.asserts_override.into());
         let has_conf = self.conf_version != 0 || self.edit_digest.is_some();
-        out.put_u8(u8::from(self.is_witness) | if has_conf { HAS_CONF } else { 0 });
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        out.put_u8(
+            u8::from(self.is_witness) | flag(has_conf, HAS_CONF) | flag(self.can_continue, CAN_CONTINUE),
+        );
         if has_conf {
             out.put_u64_le(self.conf_version);
             put_optional(&mut out, self.edit_digest);
@@ -363,6 +370,7 @@ impl Report {
             overridden,
             asserts_override,
             is_witness: flags & 1 != 0,
+            can_continue: flags & CAN_CONTINUE != 0,
             conf_version,
             edit_digest,
         })
@@ -562,13 +570,14 @@ mod tests {
     proptest! {
         #[test]
         fn a_report_round_trips_and_is_rejected_when_truncated(
-            (version, asserts_override, is_witness) in any::<(u64, bool, bool)>(),
+            (version, asserts_override, is_witness, can_continue) in any::<(u64, bool, bool, bool)>(),
             (conf_version, edit_digest, local_edit) in (0..3_u64, any::<Option<u64>>(), any::<Option<u64>>()),
             overridden in prop::collection::btree_set((1..9_u32).prop_map(node), 0..4),
             cut: prop::sample::Index,
         ) {
             let lineage = Lineage { version, local_edit, ..sample() };
-            let report = Report { lineage, overridden, asserts_override, is_witness, conf_version, edit_digest };
+            let report =
+                Report { lineage, overridden, asserts_override, is_witness, can_continue, conf_version, edit_digest };
             let bytes = report.encode();
             prop_assert!(Report::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
             prop_assert_eq!(Report::decode(bytes), Ok(report));

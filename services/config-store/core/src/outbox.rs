@@ -104,10 +104,6 @@ impl Outbox {
         self.window.on_the_way.front().is_some_and(|(oldest, _)| *oldest <= serial)
     }
 
-    pub(crate) fn bytes_in_flight(&self) -> usize {
-        self.window.bytes
-    }
-
     /// Whether bulk may be sent.
     pub(crate) fn has_room(&self) -> bool {
         self.window.has_room()
@@ -157,9 +153,9 @@ mod tests {
     fn bulk_is_in_flight_until_it_has_come_back() {
         let mut outbox = Outbox::new(1);
         outbox.bulk(part(10));
-        let (first, bytes) = (outbox.serial(), outbox.bytes_in_flight());
+        let first = outbox.serial();
         outbox.bulk(part(10));
-        assert_eq!((outbox.is_in_flight(first), outbox.bytes_in_flight()), (true, 2 * bytes));
+        assert!(outbox.is_in_flight(first));
         outbox.returned(1, first);
         assert_eq!([first, outbox.serial()].map(|serial| outbox.is_in_flight(serial)), [false, true]);
     }

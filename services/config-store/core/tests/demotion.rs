@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use config_store_core::{Level, State};
+use config_store_core::{Level, Message, RoundId, Signed, State};
 
 use crate::{
-    learners::write_files,
+    learners::{synced, write_files},
     reduced::{
         EITHER_NODE, assert_nothing_lost, majority, overridden, pair, qdevice, stays_read_only, tie_breaker,
         two_node, write,
@@ -22,12 +22,14 @@ const TICK_BYTES: usize = 25_000;
 /// 5 MB, which take 20 s.
 const FILES: usize = 50;
 
-/// A world whose ring is slow. A learner gets one piece per second.
+/// A world whose ring and point-to-point calls are slow.
 struct SlowRing {
     world: World,
     /// The bytes that each node may still send.
     credit: [usize; 2],
     ticks: u32,
+    /// The tick at which the learner's next call returns.
+    next_fetch: u32,
 }
 
 impl SlowRing {
@@ -49,15 +51,20 @@ impl SlowRing {
     fn with_returning_node(mut world: World) -> Self {
         world.calls = Calls::Held;
         world.start_process(node(2));
-        Self { world, credit: [0; 2], ticks: 0 }
+        Self { world, credit: [0; 2], ticks: 0, next_fetch: 0 }
     }
 
     fn tick(&mut self) {
         let world = &mut self.world;
         world.pass(TICK);
         self.ticks += 1;
-        if self.ticks.is_multiple_of(10) {
+        if self.ticks >= self.next_fetch {
+            let received = |world: &World| {
+                world.machines[&node(2)].replica.as_ref().map_or(0, |it| it.stats().transfer_bytes_received)
+            };
+            let before = received(world);
             world.fetch(node(2));
+            self.next_fetch = self.ticks + ((received(world) - before) / TICK_BYTES as u64) as u32;
         }
         self.credit = self.credit.map(|credit| credit + TICK_BYTES);
         let mut is_busy = true;
@@ -83,7 +90,9 @@ impl SlowRing {
     fn run_until(&mut self, what: &str, done: impl Fn(&World) -> bool) {
         let end = self.ticks + 900;
         while !done(&self.world) {
-            assert!(self.ticks < end, "not reached: {what}");
+            let replicas = self.world.machines.values().filter_map(|machine| machine.replica.as_ref());
+            let states = || replicas.map(|it| (it.state(), it.shortfall(), it.stats())).collect::<Vec<_>>();
+            assert!(self.ticks < end, "not reached: {what}; {:?}", states());
             self.tick();
         }
     }
@@ -114,6 +123,8 @@ impl SlowRing {
     }
 
     fn assert_nothing_lost(mut self) {
+        self.tick();
+        self.run_until("all in sync", World::all_synced);
         self.world.calls = Calls::Served;
         assert_nothing_lost(&mut self.world);
     }
@@ -231,6 +242,90 @@ fn a_node_that_cannot_catch_up_as_a_learner_does_so_in_a_round() {
     ring.assert_nothing_lost();
 }
 
+#[test]
+fn a_node_is_not_demoted_for_one_that_is_no_witness() {
+    for rule in EITHER_NODE {
+        let mut ring = SlowRing::new(rule, false);
+        ring.until_learning();
+        ring.world.kill_process(node(1));
+        ring.world.start_process(node(1));
+        ring.tick();
+        ring.run_until("all in sync", World::all_synced);
+        assert_eq!(ring.demotions(), 1);
+        ring.assert_nothing_lost();
+    }
+}
+
+#[test]
+fn a_demoted_node_returns_if_the_others_rounds_keep_failing() {
+    let mut ring = SlowRing::new(qdevice, false);
+    ring.run_until("a transfer", |world| world.replica(node(2)).stats().transfer_bytes_received > 0);
+    // Node 1 is no witness by the time of the demotion.
+    ring.world.set_rule(|view| {
+        qdevice(view);
+        view.device.as_mut().unwrap().tenure = Some(2);
+    });
+    ring.run_until("a demotion", |world| world.replica(node(1)).members().len() == 1);
+    let demoted = ring.world.now;
+    ring.run_until("a promotion", |world| world.replica(node(1)).members().len() == 2);
+    assert!(ring.world.now - demoted < Duration::from_secs(6));
+    ring.run_until("all in sync", World::all_synced);
+    assert_eq!((ring.demotions(), ring.world.replica(node(2)).stats().snapshots_adopted), (1, 0));
+    ring.assert_nothing_lost();
+}
+
+#[test]
+fn the_loser_of_a_split_is_demoted_and_keeps_a_conflict_copy() {
+    let mut world = pair(two_node);
+    write(&mut world, 1, "shared");
+    world.checks.skip_invariants = true;
+    world.partition(&[vec![node(1)], vec![node(2)]]);
+    world.drain();
+    world.put(node(2), "undone", b"x");
+    world.drain();
+    write_files(&mut world, FILES, 1);
+    world.calls = Calls::Held;
+    world.partition(&[world.ids()]);
+    let mut ring = SlowRing { world, credit: [0; 2], ticks: 0, next_fetch: 0 };
+
+    ring.until_learning();
+    assert!(ring.ticks < 33 && ring.world.replica(node(1)).state() == State::Synced, "{} ticks", ring.ticks);
+    ring.run_until("all in sync", World::all_synced);
+    assert_eq!((ring.demotions(), ring.world.checks.conflicts), (1, 1));
+    assert_eq!(ring.world.content(node(2), "undone"), None);
+    assert!(ring.world.conflict_keys(node(2)) > 0);
+}
+
+#[test]
+fn a_request_for_an_earlier_round_demotes_nobody() {
+    let mut world = pair(two_node);
+    let round = RoundId { starter: node(1), incarnation: 0, count: 1 };
+    let request = Signed { incarnation: 0, serial: 0, message: Message::Demote { round } };
+    world.machines.get_mut(&node(2)).unwrap().outgoing.push_back(request.encode());
+    write(&mut world, 1, "both");
+    assert!(world.all_synced() && world.replica(node(1)).members().len() == 2);
+}
+
+/// Nodes 2 and 3 could continue the history of node 1's override, and undo its later writes.
+#[test]
+fn a_node_is_not_demoted_for_an_override_by_a_minority() {
+    let mut world = synced(3);
+    world.power_off(node(2));
+    world.power_off(node(3));
+    world.set_rule(|view| {
+        if view.votes.len() == 1 {
+            overridden(view);
+        }
+    });
+    write(&mut world, 1, "alone");
+    write_files(&mut world, 10, 1);
+    world.partition(&[vec![node(1), node(2)]]);
+    world.drain();
+    let mut ring = SlowRing::with_returning_node(world);
+    ring.run_until("node 2 in sync", |world| world.replica(node(2)).state() == State::Synced);
+    assert!(ring.ticks > 30 && ring.demotions() == 0, "{} ticks", ring.ticks);
+}
+
 /// Node 1 fails or either process restarts at a random point. Both nodes write throughout, and no acknowledged write is lost.
 #[test]
 fn no_failure_during_a_demotion_loses_an_acknowledged_write() {
@@ -269,9 +364,9 @@ fn no_failure_during_a_demotion_loses_an_acknowledged_write() {
 
         ring.world.start_process(failed);
         ring.world.partition(&[ring.world.ids()]);
-        ring.world.calls = Calls::Served;
-        let world = &mut ring.world;
-        world.run_until("all in sync", 30, |world| world.all_synced() && world.same_trees());
+        ring.tick();
+        ring.run_until("all in sync", |world| world.all_synced() && world.same_trees());
+        let world = &ring.world;
         world.ids().into_iter().for_each(|id| world.checks.nothing_lost(world.replica(id)));
     }
     assert!(outcomes.iter().all(|count| *count > 0), "node 2 waited and continued: {outcomes:?}");

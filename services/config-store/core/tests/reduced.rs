@@ -310,6 +310,24 @@ fn a_blank_replica_alone_in_a_ring_of_two_does_not_write() {
 }
 
 #[test]
+fn a_wiped_node_that_is_quorate_alone_starts_no_history_that_would_replace_the_others() {
+    for rule in [qdevice as Rule, two_node, two_node_after_boot, tie_breaker] {
+        let mut world = pair(rule);
+        write(&mut world, 2, "f");
+        world.power_off(node(2));
+        world.kill_process(node(1));
+        world.machines.get_mut(&node(1)).unwrap().disk.clear();
+
+        world.start_process(node(1));
+
+        stays_read_only(&mut world, 1);
+        world.start_process(node(2));
+        world.partition(&[world.ids()]);
+        assert_nothing_lost(&mut world);
+    }
+}
+
+#[test]
 fn a_ring_member_that_announced_an_older_level_is_waited_for() {
     for rule in EITHER_NODE {
         let mut world = pair(rule);

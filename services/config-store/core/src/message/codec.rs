@@ -67,6 +67,7 @@ impl Message {
             Self::Fetch { .. } => 13,
             Self::Fetched { .. } => 14,
             Self::Demote { .. } => 15,
+            Self::Received { .. } => 16,
         }
     }
 
@@ -108,6 +109,10 @@ impl Message {
             }
             Self::SyncRequest => {}
             Self::Demote { round } => put_round(out, round),
+            Self::Received { round, bytes } => {
+                put_round(out, round);
+                out.put_u64_le(*bytes);
+            }
             Self::Fetch { to, request: bytes } | Self::Fetched { to, response: bytes } => {
                 out.put_u32_le(to.get());
                 out.put_slice(bytes);
@@ -178,8 +183,9 @@ impl Message {
                 checksum: Checksum::from_bytes(body.array()?),
             },
             7 => Self::SyncRequest,
-            15 => Self::Demote { round: round(&mut body)? },
             8..=10 => return Self::decode_operation(kind, body),
+            15 => Self::Demote { round: round(&mut body)? },
+            16 => Self::Received { round: round(&mut body)?, bytes: body.u64()? },
             12 => Self::Durable {
                 epoch: body.epoch()?,
                 position: body.u64()?,

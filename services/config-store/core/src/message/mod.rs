@@ -148,6 +148,13 @@ pub enum Message {
         /// The round that it blocks. The message has no effect once another round has started.
         round: RoundId,
     },
+    /// Acknowledges the pieces of a paced transfer within a round. Level 3.
+    Received {
+        /// The round.
+        round: RoundId,
+        /// The bytes of all its pieces so far.
+        bytes: u64,
+    },
     /// A learner's request (`fetch.rs`). Level 2.
     Fetch {
         /// The source of the snapshot.

@@ -85,6 +85,7 @@ fn sync_messages() -> impl Strategy<Value = Message> {
         }),
         Just(Message::SyncRequest),
         rounds().prop_map(|round| Message::Demote { round }),
+        (rounds(), any::<u64>()).prop_map(|(round, bytes)| Message::Received { round, bytes }),
         (node(), bytes()).prop_map(|(to, request)| Message::Fetch { to, request }),
         (node(), bytes()).prop_map(|(to, response)| Message::Fetched { to, response }),
     ]

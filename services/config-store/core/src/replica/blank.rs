@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_types::NodeId;
 
 use super::{Replica, phase::Phase};
-use crate::{epoch::Epoch, message::MemberState, quorum::QuorumView};
+use crate::{epoch::Epoch, message::MemberState, quorum::QuorumView, tree::EMPTY_VERSION};
 
 impl MemberState {
     /// Whether this replica has never been in an epoch, or has lost the record of it.
@@ -53,17 +53,26 @@ impl Replica {
         self.wiped_nodes.is_empty()
     }
 
+    /// Whether blank participants may begin the first history. Its epoch would supersede that of a node that returns.
+    fn may_be_new_cluster(&self, states: &BTreeMap<NodeId, MemberState>) -> bool {
+        let view = self.view.as_ref();
+        let is_empty = states.values().all(|state| state.version <= EMPTY_VERSION);
+        // With `two_node` or a tie breaker, one wiped node is quorate on its own.
+        let lacks_majority = view.is_some_and(|view| {
+            (view.two_node.is_some() || view.changing_rule.is_some())
+                && !view.absent.is_empty()
+                && view.votes_of(states.keys()) <= view.expected_votes / 2
+        });
+        let is_doubtful = self.has_seen_history || (is_empty && lacks_majority);
+        !self.settings.store_was_lost && (!is_doubtful || view.is_some_and(|view| view.is_overridden))
+    }
+
     /// The blank participants whose lost data makes it unsafe to continue; empty if it is safe.
     fn blocking_blanks(&self, states: &BTreeMap<NodeId, MemberState>) -> BTreeSet<NodeId> {
         let blank: BTreeSet<NodeId> =
             states.iter().filter(|(_, state)| state.is_blank()).map(|(node, _)| *node).collect();
         if blank.len() == states.len() {
-            // A new cluster, unless this node knows that it has lost its store, or was about to get one.
-            return if self.settings.store_was_lost || self.has_seen_history {
-                blank
-            } else {
-                BTreeSet::new()
-            };
+            return if self.may_be_new_cluster(states) { BTreeSet::new() } else { blank };
         }
         match &self.view {
             // The view was lost after this replica sent its state.

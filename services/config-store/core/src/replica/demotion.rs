@@ -1,22 +1,45 @@
 //! A far-behind replica whose transfer blocks every write gives up its vote, if the others can then continue (`reduced.rs`).
 //! See `docs/internals/replication.md`, "Demotion".
 //!
-//! For all rules, a demotion is the replica's departure from the group, and its promotion is its return. It only keeps
-//! receiving the group's messages, so that it can be a learner. Leaving is always safe, so when it happens affects availability only.
+//! For all rules, a demotion is the replica's departure from the group, and its promotion is its return. The only difference is
+//! that it still receives the group's messages, so that it can be a learner. When it leaves affects availability only.
 
-use std::time::Instant;
+use std::{collections::BTreeMap, time::Instant};
 
 use quorate_types::NodeId;
 
 use super::{
     Replica,
-    phase::{Group, Phase},
+    phase::{Group, Phase, Update},
+    stragglers::ROUND_TRANSFER_MAX,
 };
 use crate::{
     io::Reason,
     level::Feature,
-    message::{Message, RoundId},
+    message::{MemberState, Message, PIECE_MAX, RoundId},
+    sync::{self, CatchUp},
 };
+
+/// The smallest piece of a paced transfer, in bytes.
+const PIECE_MIN: usize = 16 * 1024;
+
+/// Paces a transfer within a round, so that the next round does not wait long behind an abandoned one.
+///
+/// The send window cannot do that: the ring delivers a message to its sender megabytes before a slow receiver has it.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct TransferWindow {
+    pub(super) sent: u64,
+    received: u64,
+}
+
+impl TransferWindow {
+    /// The size of the next piece, if one may be sent. About as much may be in flight as has been received.
+    pub(super) fn room(self) -> Option<usize> {
+        let in_flight = self.sent.saturating_sub(self.received);
+        let room = self.received.max(ROUND_TRANSFER_MAX as u64).saturating_sub(in_flight);
+        (room > 0).then(|| usize::try_from(room).unwrap_or(usize::MAX).clamp(PIECE_MIN, PIECE_MAX))
+    }
+}
 
 impl Group {
     /// Whether a message of this node counts. A demoted one only fetches, touches, and requests its promotion.
@@ -40,19 +63,81 @@ impl Replica {
         self.group.iter().flat_map(|group| group.members.iter().chain(&group.demoted)).copied().collect()
     }
 
+    /// For [`Report::can_continue`](crate::lineage::Report::can_continue).
+    pub(super) fn can_continue(&self) -> bool {
+        if self.configured_votes().is_some() { self.has_kept_vote() } else { self.overriding_group.is_some() }
+    }
+
+    /// The window of a round that may end in a demotion: all members take part and support that, and one is behind.
+    pub(super) fn transfer_window(
+        &self,
+        target: &MemberState,
+        states: &BTreeMap<NodeId, MemberState>,
+    ) -> Option<TransferWindow> {
+        let behind = states.values().filter(|state| sync::catch_up(target, state) != CatchUp::Nothing);
+        let supports = |node: &NodeId| self.levels.supported_by(*node) >= Feature::Demotion.level();
+        (behind.count() == 1 && states.len() == self.members().len() && states.keys().all(supports))
+            .then(TransferWindow::default)
+    }
+
+    /// At the loser, after a piece of this length.
+    pub(super) fn acknowledge_piece(&mut self, length: usize) {
+        if let Phase::Update(update) = &mut self.phase
+            && let Some(window) = update.window.as_mut().filter(|_| !update.done)
+        {
+            window.received += length as u64;
+            let message = Message::Received { round: update.round, bytes: window.received };
+            self.send_control(message);
+        }
+    }
+
+    /// At the other participants.
+    pub(super) fn handle_received(&mut self, bytes: u64) {
+        if let Phase::Update(update) = &mut self.phase
+            && let Some(window) = &mut update.window
+        {
+            window.received = bytes;
+        }
+    }
+
     /// When [`Self::request_demotion`] acts.
     pub(super) fn demotion_deadline(&self) -> Option<Instant> {
         let Phase::Update(update) = &self.phase else { return None };
-        let supports = |node: &NodeId| self.levels.supported_by(*node) >= Feature::Demotion.level();
-        let is_possible = self.may_demote
+        // With a QDevice, a witness has missed no epoch. Under `two_node`, it may have lost a split.
+        let has_missed_nothing = self.device.is_some() && self.has_kept_vote();
+        let is_useful = self.may_demote
+            && update.window.is_some()
             && !update.done
-            && update.participants.len() == self.members().len()
-            && update.participants.iter().all(supports)
-            // A witness is not far behind, and could no longer continue alone.
-            && !self.has_kept_vote()
-            && self.view_of_ring().is_some()
-            && self.blocks_others();
-        is_possible.then(|| update.timer.started + self.settings.transfer_wait)
+            && !has_missed_nothing
+            && self.others_can_continue(update);
+        is_useful.then(|| update.timer.started + self.settings.transfer_wait)
+    }
+
+    /// Whether all other participants are ready and need this one's vote, but could form a reduced group.
+    fn others_can_continue(&self, update: &Update) -> bool {
+        let Some(view) = self.view_of_ring().and(self.group_view.as_ref()) else { return false };
+        let others: Vec<NodeId> =
+            update.participants.iter().copied().filter(|node| *node != self.settings.node).collect();
+        let are_ready = others.iter().all(|node| update.ready.contains(node));
+        if !are_ready || !view.quorate || view.votes_of(&others) == 0 || view.check(&others).is_ok() {
+            return false;
+        }
+        // They have promised this round's epoch, so its electorate binds them, and that includes this replica.
+        if let Some(electorate) = &update.electorate {
+            let mut states = update.states.clone();
+            states
+                .values_mut()
+                .for_each(|state| state.electorates.0.push((update.epoch, electorate.clone())));
+            return self.may_be_reduced_to(view, &others)
+                && self.satisfies_electorates(&states, &others.into_iter().collect());
+        }
+        let mut reports = others.iter().filter_map(|node| update.states.get(node)?.report.as_deref());
+        reports.any(|report| report.can_continue)
+            && match self.configured_votes() {
+                Some(_) => self.may_be_reduced_to(view, &others),
+                // An override has no electorate that would keep this replica out of a majority of other nodes.
+                None => view.votes_of(&others) >= view.expected_votes.div_ceil(2),
+            }
     }
 
     /// Abandons a round whose transfer takes too long. This replica sends no `Ready` for it, so it cannot become a witness
@@ -63,7 +148,9 @@ impl Replica {
         {
             self.send_control(Message::Demote { round: update.round });
             self.synced_tenure = None;
-            self.await_round(now);
+            self.enter(Phase::Excluded(None), Reason::LeftOut);
+            // The request is delivered, or another round or group precedes it. Each of these sets the timer.
+            self.start_at = None;
         }
     }
 
@@ -96,11 +183,5 @@ impl Replica {
             self.enter(Phase::Excluded(None), Reason::LeftOut);
             self.arm(now, self.settings.step);
         }
-    }
-
-    /// Waits for the others' round, and requests another if none completes.
-    pub(super) fn await_round(&mut self, now: Instant) {
-        self.enter(Phase::Excluded(None), Reason::LeftOut);
-        self.arm(now, self.settings.rejoin_delay);
     }
 }

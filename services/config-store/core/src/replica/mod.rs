@@ -194,7 +194,7 @@ pub struct Replica {
     withdrawal: Withdrawal,
     /// When this replica last left the group because of its disk.
     withdrew_at: Option<Instant>,
-    /// False from a demotion until this replica has caught up or the group changes, so that a failed one is not repeated.
+    /// False from a demotion until this replica completes a round or the group changes, so that demotions do not repeat.
     may_demote: bool,
     /// The last view in which this replica could write.
     quorate_view: Option<QuorumView>,

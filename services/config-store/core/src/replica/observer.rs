@@ -50,7 +50,9 @@ impl Replica {
             self.stats.messages_out_of_place += 1;
             return None;
         }
-        self.arm(now, self.settings.rejoin_delay);
+        if !self.is_demoted(self.settings.node) {
+            self.arm(now, self.settings.rejoin_delay);
+        }
         match &mut self.phase {
             Phase::Excluded(observer) => observer.as_deref_mut(),
             _ => None,

@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use quorate_types::{NodeId, RingId};
 
 use super::{
-    Replica, confirming::Confirmations, learner::Learner, observer::Observer, reports::Reports,
-    snapshots::Snapshot, stragglers::StepTimer,
+    Replica, confirming::Confirmations, demotion::TransferWindow, learner::Learner, observer::Observer,
+    reports::Reports, snapshots::Snapshot, stragglers::StepTimer,
 };
 use crate::{
     ack::Ledger,
@@ -87,8 +87,8 @@ pub(super) struct Update {
     pub(super) again: bool,
     /// Transfers that this replica, the winner, has yet to send.
     pub(super) jobs: VecDeque<Job>,
-    /// The bytes that it has sent of them.
-    pub(super) bytes_sent: usize,
+    /// Set if the only loser acknowledges its pieces.
+    pub(super) window: Option<TransferWindow>,
     /// Entries that losers have requested so far.
     pub(super) wants: BTreeMap<NodeId, Vec<u64>>,
     /// The entries that this replica, a loser, needs and has received.

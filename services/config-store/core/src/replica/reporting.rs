@@ -62,6 +62,7 @@ impl Replica {
                 overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
                 asserts_override,
                 is_witness: self.is_witness(),
+                can_continue: self.can_continue(),
                 conf_version: self.conf_version(),
                 edit_digest,
             })

@@ -94,7 +94,9 @@ impl Replica {
         self.enter(Phase::Waiting, Reason::GroupChanged);
         self.recount();
         if self.is_demoted(self.settings.node) {
-            return self.await_round(now);
+            // Only an epoch of the others cancels this timer: their rounds may fail forever.
+            self.phase = Phase::Excluded(None);
+            return self.arm(now, self.settings.rejoin_delay);
         }
         self.arm(now, Duration::ZERO);
     }
@@ -253,6 +255,9 @@ impl Replica {
             // The others may now acknowledge writes that this replica never gets.
             self.overriding_group = None;
             self.recount();
+            if is_demoted {
+                return;
+            }
             return self.arm(now, if observes { self.settings.rejoin_delay } else { self.request_delay() });
         }
         let states = BTreeMap::new();

@@ -17,10 +17,11 @@ use super::{
     Replica,
     adopt::AdoptError,
     confirming::Confirmations,
+    demotion::TransferWindow,
     phase::{Active, EpochStart, Phase, Update},
     reports::Reports,
     round::DeliveryTime,
-    stragglers::{ROUND_TRANSFER_MAX, StepTimer},
+    stragglers::StepTimer,
 };
 use crate::{
     ack::Ledger,
@@ -57,6 +58,7 @@ impl Replica {
         timer.has_restarted = is_winner && self.leave_out_far_behind(&target, &states);
         let serves = is_winner && !timer.has_restarted;
         let jobs = if serves { self.delta_jobs(&target, &states) } else { VecDeque::new() };
+        let window = self.transfer_window(&target, &states);
         self.phase = Phase::Update(Box::new(Update {
             round: exchange.round,
             participants: exchange.participants,
@@ -69,7 +71,7 @@ impl Replica {
             ready: BTreeSet::new(),
             again: exchange.again,
             jobs,
-            bytes_sent: 0,
+            window,
             wants: BTreeMap::new(),
             catch_up,
             received: Received::default(),
@@ -165,6 +167,7 @@ impl Replica {
             Message::IndexRequest { round, .. }
             | Message::Want { round, .. }
             | Message::Piece { round, .. }
+            | Message::Received { round, .. }
             | Message::Ready { round, .. } => *round,
             _ => return,
         };
@@ -181,7 +184,9 @@ impl Replica {
             Message::Want { last, inodes, .. } => self.handle_want(from, last, inodes),
             Message::Piece { to, kind, first, last, bytes, .. } if to.contains(&self.settings.node) => {
                 self.handle_piece(now, kind, first, last, &bytes);
+                self.acknowledge_piece(bytes.len());
             }
+            Message::Received { bytes, .. } if from != self.settings.node => self.handle_received(bytes),
             Message::Ready { epoch, checksum, .. } => self.handle_ready(now, from, epoch, checksum),
             _ => {}
         }
@@ -213,19 +218,15 @@ impl Replica {
     }
 
     /// Sends the winner's pending transfers while the send window is open.
-    ///
-    /// No more is in flight than has been delivered, so on a slow ring, the next round does not wait long behind an abandoned transfer.
     pub(super) fn send_pieces(&mut self) {
         while self.outbox.has_room() {
             let Phase::Update(update) = &mut self.phase else { return };
             let Some(job) = update.jobs.front_mut() else { return };
-            let in_flight = self.outbox.bytes_in_flight();
-            let window = update.bytes_sent.saturating_sub(in_flight).max(ROUND_TRANSFER_MAX);
-            if in_flight >= window {
-                return;
+            let Some(bytes_max) = update.window.map_or(Some(PIECE_MAX), TransferWindow::room) else { return };
+            let piece = job.next_piece(&self.tree, &self.log, bytes_max);
+            if let Some(window) = &mut update.window {
+                window.sent += piece.bytes.len() as u64;
             }
-            let piece = job.next_piece(&self.tree, &self.log, window.min(PIECE_MAX));
-            update.bytes_sent += piece.bytes.len();
             if piece.last {
                 update.jobs.pop_front();
             }
@@ -316,6 +317,7 @@ impl Replica {
             lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
         lineage.anchor(&target, &participants, &self.receivers());
         self.become_witness();
+        self.may_demote = true;
         self.levels.agree(&participants);
         let has_learners = self.support_learners(&participants);
         // Keep the longer timeout while a slow member must still rejoin through a round.
@@ -367,11 +369,10 @@ impl Replica {
             confirmations: Confirmations::default(),
         }));
         self.start_at = None;
-        self.may_demote = true;
         self.delivery = DeliveryTime::default();
         (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);
         self.epoch_members =
-            if has_learners { self.members().iter().copied().collect() } else { participants.clone() };
+            if has_learners { self.receivers().into_iter().collect() } else { participants.clone() };
         self.begun = Some((epoch, participants));
         self.recount();
     }

@@ -84,7 +84,7 @@ impl Replica {
     }
 
     /// Whether all other members wait for this one, and could continue without it.
-    pub(super) fn blocks_others(&self) -> bool {
+    fn blocks_others(&self) -> bool {
         let me = self.settings.node;
         let Some((listed, view)) = self.view_of_ring().zip(self.group_view.as_ref()) else {
             // Without quorumd it cannot determine this, and cannot continue alone either.
