@@ -329,7 +329,7 @@ pub struct Report {
     pub asserts_override: bool,
     /// The sender has held the QDevice's vote without a gap since an epoch in which it took part.
     pub is_witness: bool,
-    /// The sender is a witness, is about to be one, or writes under an override. It only decides whether a demotion is useful.
+    /// The sender is a witness, is about to be one, or writes under an override. This flag only decides whether a demotion is useful.
     pub can_continue: bool,
     /// The version of the entry corosync.conf in the sender's tree; 0 if there is none.
     pub conf_version: u64,

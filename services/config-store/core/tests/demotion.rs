@@ -274,26 +274,56 @@ fn a_demoted_node_returns_if_the_others_rounds_keep_failing() {
     ring.assert_nothing_lost();
 }
 
-#[test]
-fn the_loser_of_a_split_is_demoted_and_keeps_a_conflict_copy() {
+/// Both nodes have written during a split under `two_node`. Node 2 has lost, and is a learner.
+fn after_a_split() -> SlowRing {
     let mut world = pair(two_node);
     write(&mut world, 1, "shared");
     world.checks.skip_invariants = true;
     world.partition(&[vec![node(1)], vec![node(2)]]);
     world.drain();
     world.put(node(2), "undone", b"x");
-    world.drain();
     write_files(&mut world, FILES, 1);
     world.calls = Calls::Held;
     world.partition(&[world.ids()]);
     let mut ring = SlowRing { world, credit: [0; 2], ticks: 0, next_fetch: 0 };
-
     ring.until_learning();
+    ring
+}
+
+#[test]
+fn the_loser_of_a_split_is_demoted_and_keeps_a_conflict_copy() {
+    let mut ring = after_a_split();
     assert!(ring.ticks < 33 && ring.world.replica(node(1)).state() == State::Synced, "{} ticks", ring.ticks);
     ring.run_until("all in sync", World::all_synced);
     assert_eq!((ring.demotions(), ring.world.checks.conflicts), (1, 1));
     assert_eq!(ring.world.content(node(2), "undone"), None);
     assert!(ring.world.conflict_keys(node(2)) > 0);
+}
+
+#[test]
+fn the_demoted_loser_of_a_split_does_not_continue_its_own_history() {
+    for restarts in [false, true] {
+        let world = &mut after_a_split().world;
+        world.checks.skip_invariants = false;
+        world.checks.skip_history_checks = true;
+        world.power_off(node(1));
+        if restarts {
+            world.kill_process(node(2));
+            world.start_process(node(2));
+        }
+        assert_eq!(stays_read_only(world, 2).awaited_nodes, [node(1)]);
+    }
+}
+
+#[test]
+fn a_learner_is_promoted_if_a_later_round_needs_it() {
+    let mut ring = SlowRing::new(overridden, false);
+    ring.until_learning();
+    ring.world.set_rule(tie_breaker);
+    let changed = ring.world.now;
+    ring.run_until("a promotion", |world| world.replica(node(1)).members().len() == 2);
+    assert!(ring.world.now - changed < Duration::from_secs(6));
+    ring.assert_nothing_lost();
 }
 
 #[test]
@@ -312,10 +342,11 @@ fn a_node_is_not_demoted_for_an_override_by_a_minority() {
     let mut world = synced(3);
     world.power_off(node(2));
     world.power_off(node(3));
+    // An override rises with each returning node, and ends with the last.
     world.set_rule(|view| {
-        if view.votes.len() == 1 {
-            overridden(view);
-        }
+        let votes = view.votes.len() as u32;
+        (view.quorate, view.expected_votes, view.quorum) = (true, votes, votes / 2 + 1);
+        view.is_overridden = !view.absent.is_empty();
     });
     write(&mut world, 1, "alone");
     write_files(&mut world, 10, 1);

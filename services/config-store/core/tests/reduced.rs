@@ -328,6 +328,23 @@ fn a_wiped_node_that_is_quorate_alone_starts_no_history_that_would_replace_the_o
 }
 
 #[test]
+fn a_wiped_node_of_two_starts_a_new_history_after_an_override() {
+    let mut world = pair(two_node);
+    world.power_off(node(2));
+    world.kill_process(node(1));
+    world.machines.get_mut(&node(1)).unwrap().disk.clear();
+    world.start_process(node(1));
+    assert_eq!(stays_read_only(&mut world, 1).wiped_nodes, [node(1)]);
+
+    world.set_rule(|view| {
+        two_node(view);
+        overridden(view);
+    });
+    run(&mut world, 3000);
+    write(&mut world, 1, "new");
+}
+
+#[test]
 fn a_ring_member_that_announced_an_older_level_is_waited_for() {
     for rule in EITHER_NODE {
         let mut world = pair(rule);

@@ -64,7 +64,8 @@ impl Replica {
                 && view.votes_of(states.keys()) <= view.expected_votes / 2
         });
         let is_doubtful = self.has_seen_history || (is_empty && lacks_majority);
-        !self.settings.store_was_lost && (!is_doubtful || view.is_some_and(|view| view.is_overridden))
+        let mut reports = states.values().filter_map(|state| state.report.as_deref());
+        !self.settings.store_was_lost && (!is_doubtful || reports.any(|report| report.asserts_override))
     }
 
     /// The blank participants whose lost data makes it unsafe to continue; empty if it is safe.

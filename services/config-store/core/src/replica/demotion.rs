@@ -4,7 +4,7 @@
 //! For all rules, a demotion is the replica's departure from the group, and its promotion is its return. The only difference is
 //! that it still receives the group's messages, so that it can be a learner. When it leaves affects availability only.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{collections::BTreeMap, iter, time::Instant};
 
 use quorate_types::NodeId;
 
@@ -136,7 +136,7 @@ impl Replica {
             && match self.configured_votes() {
                 Some(_) => self.may_be_reduced_to(view, &others),
                 // An override has no electorate that would keep this replica out of a majority of other nodes.
-                None => view.votes_of(&others) >= view.expected_votes.div_ceil(2),
+                None => !view.is_overridden && view.votes_of(&others) >= view.expected_votes.div_ceil(2),
             }
     }
 
@@ -146,8 +146,14 @@ impl Replica {
         if self.demotion_deadline().is_some_and(|deadline| deadline <= now)
             && let Phase::Update(update) = &self.phase
         {
-            self.send_control(Message::Demote { round: update.round });
+            let (round, epoch) = (update.round, update.epoch);
+            // The loser of a split is the whole electorate of its own epoch. From now on, it must wait for the others too.
+            if let Some(electorate) = self.device_electorate().filter(|_| update.electorate.is_none()) {
+                self.electorates.promise(iter::empty(), self.epoch, (epoch, electorate));
+                self.builder.touch_meta();
+            }
             self.synced_tenure = None;
+            self.send_control(Message::Demote { round });
             self.enter(Phase::Excluded(None), Reason::LeftOut);
             // The request is delivered, or another round or group precedes it. Each of these sets the timer.
             self.start_at = None;

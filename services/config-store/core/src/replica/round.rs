@@ -255,7 +255,7 @@ impl Replica {
             // The others may now acknowledge writes that this replica never gets.
             self.overriding_group = None;
             self.recount();
-            if is_demoted {
+            if is_demoted && self.start_at.is_some() {
                 return;
             }
             return self.arm(now, if observes { self.settings.rejoin_delay } else { self.request_delay() });
