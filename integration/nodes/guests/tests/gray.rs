@@ -89,9 +89,7 @@ async fn a_learner_among_two_nodes_costs_neither_of_them_its_lease() {
 
     assert!(started.elapsed() > LEASE_MIN * 3 / 2, "{:?}", started.elapsed());
     lab.settled(&lab.all()).await;
-    // An expiry shows in the epoch once the next renewal is granted.
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let after = async |node, vmid| (pid(node, vmid).await, cluster::lease_epoch(node));
+    let after = async |node, vmid| (pid(node, vmid).await, cluster::lease_epoch(node).await);
     assert_eq!((after(source, "100").await, after(learner, "101").await), before);
 }
 

@@ -17,7 +17,7 @@ use crate::{
 };
 
 const TICK: Duration = Duration::from_millis(100);
-/// What a node sends per tick: 2 Mbit/s.
+/// The bandwidth of 2 Mbit/s, in bytes per tick.
 const TICK_BYTES: usize = 25_000;
 /// 5 MB, which take 20 s.
 const FILES: usize = 50;

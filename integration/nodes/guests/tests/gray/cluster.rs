@@ -8,6 +8,7 @@ use std::{
 use cluster_tests::{Lab, cli, networks, replicas, wait};
 use guest_tests::{counted, create, ha, has_qemu, pid, status_is};
 use playground::{Mode, Node, Setup};
+use quorate_daemon::clock::since_boot;
 use quorate_proto::{
     config::v1::get_status_response::State,
     membership::v1::{GetStatusRequest, membership_service_client::MembershipServiceClient},
@@ -146,7 +147,7 @@ impl Cluster {
         for ((number, vmid), (process, epoch)) in GUESTS.into_iter().zip(&self.processes) {
             let node = self.node(number);
             assert_eq!(pid(node, vmid).await, *process, "{fault}: VM {vmid} on {} was killed", node.name());
-            assert_eq!(lease_epoch(node), *epoch, "{fault}: the lease of {} has expired", node.name());
+            assert_eq!(lease_epoch(node).await, *epoch, "{fault}: the lease of {} has expired", node.name());
             counted(node, vmid, 1).await;
         }
     }
@@ -184,10 +185,15 @@ pub(super) async fn fill(node: &Node, mib: u64) {
     }
 }
 
-/// It rises with each expiry, which the guest's process would survive.
-pub(super) fn lease_epoch(node: &Node) -> u64 {
-    let text = fs::read_to_string(node.root().run_dir().join("ha-lease")).expect("the node has a lease");
-    quorate_formats::ha::LocalLease::parse(&text).epoch
+/// Waits for a valid lease, and returns its epoch. That rises with the first renewal after an expiry, which the guest's process
+/// would survive.
+pub(super) async fn lease_epoch(node: &Node) -> u64 {
+    wait::until(&format!("a valid lease on {}", node.name()), async || {
+        let text = fs::read_to_string(node.root().run_dir().join("ha-lease")).expect("the node has a lease");
+        let lease = quorate_formats::ha::LocalLease::parse(&text);
+        if lease.left(since_boot()).is_zero() { Err(text) } else { Ok(lease.epoch) }
+    })
+    .await
 }
 
 /// Returns the QEMU process and the lease epoch, once the node's lease covers it.
@@ -201,7 +207,7 @@ pub(super) async fn start_ha_guest(node: &Node, vmid: &str) -> (i32, u64) {
         if lease.contains(&resource) { Ok(()) } else { Err(lease) }
     })
     .await;
-    (pid(node, vmid).await, lease_epoch(node))
+    (pid(node, vmid).await, lease_epoch(node).await)
 }
 
 /// Waits until a node accepts a write and reports that its replica is in sync.

@@ -10,7 +10,7 @@
 //!      +----GroupLost------+------------ Members, Transitional, SyncStart ------------------------+
 //! ```
 //!
-//! - Rounds: `round.rs`, `update.rs`, `phase.rs`; protocol levels: `levels.rs`.
+//! - Rounds: `round.rs`, `update.rs`, `transfer_window.rs`, `phase.rs`; protocol levels: `levels.rs`.
 //! - Operations: `active.rs`; linearizable reads: `barriers.rs`; durability: `storing.rs`, `reports.rs`.
 //! - Electorates and the QDevice: `succession.rs`, `witness.rs`; the lineage: `reporting.rs`.
 //! - Slow members: `stragglers.rs`, `observer.rs`, `learner/`, `snapshots.rs`, `staging.rs`, `touch.rs`, `confirming.rs`.
@@ -39,6 +39,7 @@ mod storing;
 mod stragglers;
 mod succession;
 mod touch;
+mod transfer_window;
 mod uncommitted;
 mod update;
 mod withdrawal;

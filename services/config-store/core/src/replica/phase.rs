@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use quorate_types::{NodeId, RingId};
 
 use super::{
-    Replica, confirming::Confirmations, demotion::TransferWindow, learner::Learner, observer::Observer,
-    reports::Reports, snapshots::Snapshot, stragglers::StepTimer,
+    Replica, confirming::Confirmations, learner::Learner, observer::Observer, reports::Reports,
+    snapshots::Snapshot, stragglers::StepTimer, transfer_window::TransferWindow,
 };
 use crate::{
     ack::Ledger,

@@ -17,11 +17,11 @@ use super::{
     Replica,
     adopt::AdoptError,
     confirming::Confirmations,
-    demotion::TransferWindow,
     phase::{Active, EpochStart, Phase, Update},
     reports::Reports,
     round::DeliveryTime,
     stragglers::StepTimer,
+    transfer_window::TransferWindow,
 };
 use crate::{
     ack::Ledger,
