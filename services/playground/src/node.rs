@@ -205,7 +205,9 @@ impl Node {
         self.unmount();
         // On a machine of its own it lies in memory. That guests start by themselves once in each boot is known by it.
         let _ = fs::remove_dir_all(self.root.run_dir().join("guests"));
-        let _ = fs::remove_file(self.root.run_dir().join("ha-lease"));
+        for file in ["ha-lease", "discarded-ha-renewal"] {
+            let _ = fs::remove_file(self.root.run_dir().join(file));
+        }
         Ok(())
     }
 

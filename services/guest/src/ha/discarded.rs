@@ -3,7 +3,7 @@
 use quorate_daemon::client::{DEADLINE, deadline};
 use quorate_formats::ha::{
     Sid,
-    status::{self, AgentStatus},
+    status::{self, ANY_GUEST, AgentStatus, DISCARDED_RENEWAL},
 };
 use quorate_proto::config::v1::FetchRequest;
 use quorate_types::{NodeName, Vmid};
@@ -11,14 +11,10 @@ use tonic::Code;
 
 use crate::{error::Error, registry::Guests};
 
-/// The key under which the member's configd has published that renewal.
-const KEY: &str = "discarded-ha-renewal";
-/// The field that it publishes instead of lists of guests that are too long: any guest may run on the member.
-const ANY_GUEST: &str = "any_guest";
-
 /// Whether a discarded renewal may keep the guest running on `node`. Needs only the local configd.
 pub(super) async fn may_run(guests: &Guests, vmid: Vmid, node: &NodeName) -> Result<bool, Error> {
-    let request = deadline(FetchRequest { key: KEY.to_owned(), node: node.to_string() }, DEADLINE);
+    let request =
+        deadline(FetchRequest { key: DISCARDED_RENEWAL.to_owned(), node: node.to_string() }, DEADLINE);
     let value = match guests.store.status_client().fetch(request).await {
         Err(error) if error.code() == Code::NotFound => return Ok(false),
         response => response?.into_inner().value,

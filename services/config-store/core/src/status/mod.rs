@@ -58,7 +58,7 @@ pub const NODE_IP: &str = "nodeip";
 pub const CONF_STATE_KEY: &str = "corosync.conf";
 /// The key under which a node publishes an HA renewal that a merge has discarded. It does not count towards the node's
 /// quota, because a guest could run twice if it were missing.
-pub const DISCARDED_RENEWAL_KEY: &str = "discarded-ha-renewal";
+pub const DISCARDED_RENEWAL_KEY: &str = quorate_formats::ha::status::DISCARDED_RENEWAL;
 
 /// An event from the process group.
 #[derive(Debug, Clone)]

@@ -20,6 +20,11 @@ use crate::paths;
 /// The path of the manager's status.
 pub const MANAGER: &str = paths::HA_MANAGER_STATUS;
 
+/// The key in the status store, and the file in the run directory, with a node's last renewal that a merge has discarded.
+pub const DISCARDED_RENEWAL: &str = "discarded-ha-renewal";
+/// The field that replaces the lists of guests in such a renewal if they are too long: any guest may run on the node.
+pub const ANY_GUEST: &str = "any_guest";
+
 /// The path of an agent's status.
 #[must_use]
 pub fn agent_path(node: &str) -> String {
