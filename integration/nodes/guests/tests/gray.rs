@@ -4,6 +4,7 @@
 
 mod clients;
 mod cluster;
+mod demotion;
 pub(crate) mod disk;
 mod fault;
 mod learner;
@@ -15,7 +16,7 @@ use std::{
 
 use cluster_tests::{Lab, cli, networks, pair, wait};
 use faults::lab::filter;
-use guest_tests::{has_qemu, pid};
+use guest_tests::has_qemu;
 use playground::{Mode, Node, Setup};
 use quorate_formats::ha::local_lease::LEASE_MIN;
 
@@ -76,12 +77,9 @@ async fn a_learner_among_two_nodes_costs_neither_of_them_its_lease() {
     }
     let lab = pair::with_two_node().await;
     let (source, learner) = (lab.node(1), lab.node(2));
-    cluster::fill(source, 20).await;
     let before =
         tokio::join!(cluster::start_ha_guest(source, "100"), cluster::start_ha_guest(learner, "101"));
-    for nic in ["eth0", "eth1"] {
-        fault::tc(source, &format!("qdisc add dev {nic} root tbf rate 8mbit burst 32kb latency 50ms")).await;
-    }
+    demotion::fill_behind_slow_links(source).await;
 
     let started = Instant::now();
     learner::restart_without_store(learner);
@@ -89,7 +87,7 @@ async fn a_learner_among_two_nodes_costs_neither_of_them_its_lease() {
 
     assert!(started.elapsed() > LEASE_MIN * 3 / 2, "{:?}", started.elapsed());
     lab.settled(&lab.all()).await;
-    let after = async |node, vmid| (pid(node, vmid).await, cluster::lease_epoch(node).await);
+    let after = demotion::guest_and_lease;
     assert_eq!((after(source, "100").await, after(learner, "101").await), before);
 }
 

@@ -32,8 +32,10 @@ pub(crate) const LINEAGE_KEY: &[u8] = b"lineage";
 const NODES_MAX: usize = 4096;
 /// Set beside a report's witness flag if the fields about corosync.conf follow.
 const HAS_CONF: u8 = 2;
-/// The flag for [`Report::can_continue`].
-const CAN_CONTINUE: u8 = 4;
+/// The flag for [`Report::has_kept_vote`].
+const HAS_KEPT_VOTE: u8 = 4;
+/// The flag for [`Report::is_overriding`].
+const IS_OVERRIDING: u8 = 8;
 /// The caller that stores a local corosync.conf that overrides the quorum. clusterd also recognizes an override by it.
 pub const OVERRIDING_CALLER: &str = "configd:override";
 /// The digest of an overriding corosync.conf that another member has, and that this node knows only by its effect on the votes.
@@ -329,8 +331,10 @@ pub struct Report {
     pub asserts_override: bool,
     /// The sender has held the QDevice's vote without a gap since an epoch in which it took part.
     pub is_witness: bool,
-    /// The sender is a witness, is about to be one, or writes under an override. This flag only decides whether a demotion is useful.
-    pub can_continue: bool,
+    /// The sender is a witness, or is about to be one. This flag affects availability only.
+    pub has_kept_vote: bool,
+    /// The sender wrote with lowered expected votes, and the group includes all that wrote with it.
+    pub is_overriding: bool,
     /// The version of the entry corosync.conf in the sender's tree; 0 if there is none.
     pub conf_version: u64,
     /// The digest of the sender's local file, if the ring is quorate only because it overrides that entry; or [`REMOTE_EDIT`].
@@ -345,7 +349,10 @@ impl Report {
         let has_conf = self.conf_version != 0 || self.edit_digest.is_some();
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         out.put_u8(
-            u8::from(self.is_witness) | flag(has_conf, HAS_CONF) | flag(self.can_continue, CAN_CONTINUE),
+            u8::from(self.is_witness)
+                | flag(has_conf, HAS_CONF)
+                | flag(self.has_kept_vote, HAS_KEPT_VOTE)
+                | flag(self.is_overriding, IS_OVERRIDING),
         );
         if has_conf {
             out.put_u64_le(self.conf_version);
@@ -370,7 +377,8 @@ impl Report {
             overridden,
             asserts_override,
             is_witness: flags & 1 != 0,
-            can_continue: flags & CAN_CONTINUE != 0,
+            has_kept_vote: flags & HAS_KEPT_VOTE != 0,
+            is_overriding: flags & IS_OVERRIDING != 0,
             conf_version,
             edit_digest,
         })
@@ -570,14 +578,16 @@ mod tests {
     proptest! {
         #[test]
         fn a_report_round_trips_and_is_rejected_when_truncated(
-            (version, asserts_override, is_witness, can_continue) in any::<(u64, bool, bool, bool)>(),
+            (version, asserts_override, is_witness) in any::<(u64, bool, bool)>(),
+            (has_kept_vote, is_overriding) in any::<(bool, bool)>(),
             (conf_version, edit_digest, local_edit) in (0..3_u64, any::<Option<u64>>(), any::<Option<u64>>()),
             overridden in prop::collection::btree_set((1..9_u32).prop_map(node), 0..4),
             cut: prop::sample::Index,
         ) {
             let lineage = Lineage { version, local_edit, ..sample() };
-            let report =
-                Report { lineage, overridden, asserts_override, is_witness, can_continue, conf_version, edit_digest };
+            let report = Report {
+                lineage, overridden, asserts_override, is_witness, has_kept_vote, is_overriding, conf_version, edit_digest,
+            };
             let bytes = report.encode();
             prop_assert!(Report::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
             prop_assert_eq!(Report::decode(bytes), Ok(report));

@@ -36,23 +36,25 @@ pub(super) async fn pad_ha_status(node: &Node, bytes: usize) {
 
 /// Restarts a node's configd without its store, and keeps it a learner for `duration` by hanging its disk.
 pub(super) async fn catch_up_slowly(node: &Node, sources: [&Node; 2], duration: Duration) {
-    let is_learner = async || {
-        let status = cli::pvecm(node, &["cfg", "status"]).await.out;
-        if status.contains("Catching up:") { Ok(()) } else { Err(status) }
-    };
     // Hung gateways delay the transfer until the disk hangs.
     let gateways = sources.map(|source| process(source, "gatewayd"));
     gateways.iter().for_each(|pid| kill(*pid, Signal::SIGSTOP).expect("it runs"));
     restart_without_store(node);
-    wait::until("a learner", is_learner).await;
+    wait::until("a learner", async || is_learner(node).await).await;
 
     with_sync_delay(node, Duration::from_secs(3600), async {
         // The supervisor may have replaced a stopped gateway.
         gateways.iter().for_each(|pid| _ = kill(*pid, Signal::SIGCONT));
         sleep(duration).await;
-        is_learner().await.expect("it is still catching up");
+        is_learner(node).await.expect("it is still catching up");
     })
     .await;
+}
+
+/// Fails with the store's status if the node is no learner.
+pub(super) async fn is_learner(node: &Node) -> Result<(), String> {
+    let status = cli::pvecm(node, &["cfg", "status"]).await.out;
+    if status.contains("Catching up:") { Ok(()) } else { Err(status) }
 }
 
 /// Kills a node's configd and deletes its store. The supervisor starts another.
@@ -63,6 +65,6 @@ pub(super) fn restart_without_store(node: &Node) {
     kill(configd, Signal::SIGKILL).expect("it runs");
 }
 
-fn process(node: &Node, daemon: &str) -> Pid {
+pub(super) fn process(node: &Node, daemon: &str) -> Pid {
     Pid::from_raw(node.pid(daemon).expect("the daemon runs"))
 }

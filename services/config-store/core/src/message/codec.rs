@@ -68,6 +68,7 @@ impl Message {
             Self::Fetched { .. } => 14,
             Self::Demote { .. } => 15,
             Self::Received { .. } => 16,
+            Self::Promote { .. } => 17,
         }
     }
 
@@ -108,10 +109,15 @@ impl Message {
                 out.put_slice(&checksum.to_bytes());
             }
             Self::SyncRequest => {}
-            Self::Demote { round } => put_round(out, round),
-            Self::Received { round, bytes } => {
+            Self::Promote { round } => put_round(out, round),
+            Self::Demote { round, epoch } => {
+                put_round(out, round);
+                out.put_epoch(*epoch);
+            }
+            Self::Received { round, bytes, is_complete } => {
                 put_round(out, round);
                 out.put_u64_le(*bytes);
+                out.put_u8((*is_complete).into());
             }
             Self::Fetch { to, request: bytes } | Self::Fetched { to, response: bytes } => {
                 out.put_u32_le(to.get());
@@ -184,8 +190,13 @@ impl Message {
             },
             7 => Self::SyncRequest,
             8..=10 => return Self::decode_operation(kind, body),
-            15 => Self::Demote { round: round(&mut body)? },
-            16 => Self::Received { round: round(&mut body)?, bytes: body.u64()? },
+            15 => Self::Demote { round: round(&mut body)?, epoch: body.epoch()? },
+            16 => Self::Received {
+                round: round(&mut body)?,
+                bytes: body.u64()?,
+                is_complete: body.flag("complete")?,
+            },
+            17 => Self::Promote { round: round(&mut body)? },
             12 => Self::Durable {
                 epoch: body.epoch()?,
                 position: body.u64()?,

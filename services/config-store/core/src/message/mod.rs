@@ -141,19 +141,29 @@ pub enum Message {
         /// Checksum of the sender's tree.
         checksum: Checksum,
     },
-    /// The sender is in the group and requests to join the epoch. That also promotes a demoted sender.
+    /// The sender is in the group and requests to join the epoch. From a demoted sender, it ends all demotions.
     SyncRequest,
     /// The sender is far behind, and catches up without a vote (`demotion.rs`). Level 3.
     Demote {
-        /// The round that it blocks. The message has no effect once another round has started.
+        /// The round that it blocks. The message has no effect once another round has started, unless that round follows a
+        /// demotion for the same one.
+        round: RoundId,
+        /// The epoch that the round would have begun.
+        epoch: Epoch,
+    },
+    /// The demoted sender has a snapshot, and adopts it where this message is delivered. Level 3.
+    Promote {
+        /// The round that began the snapshot's epoch. The message has no effect once that epoch has ended.
         round: RoundId,
     },
     /// Acknowledges the pieces of a paced transfer within a round. Level 3.
     Received {
         /// The round.
         round: RoundId,
-        /// The bytes of all its pieces so far.
+        /// The bytes of all its pieces so far, for any recipient.
         bytes: u64,
+        /// The sender has received and verified the winner's state.
+        is_complete: bool,
     },
     /// A learner's request (`fetch.rs`). Level 2.
     Fetch {

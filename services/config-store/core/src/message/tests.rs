@@ -84,8 +84,13 @@ fn sync_messages() -> impl Strategy<Value = Message> {
             checksum: Checksum::from_bytes(sum)
         }),
         Just(Message::SyncRequest),
-        rounds().prop_map(|round| Message::Demote { round }),
-        (rounds(), any::<u64>()).prop_map(|(round, bytes)| Message::Received { round, bytes }),
+        rounds().prop_map(|round| Message::Promote { round }),
+        (rounds(), epoch()).prop_map(|(round, epoch)| Message::Demote { round, epoch }),
+        (rounds(), any::<(u64, bool)>()).prop_map(|(round, (bytes, is_complete))| Message::Received {
+            round,
+            bytes,
+            is_complete
+        }),
         (node(), bytes()).prop_map(|(to, request)| Message::Fetch { to, request }),
         (node(), bytes()).prop_map(|(to, response)| Message::Fetched { to, response }),
     ]
@@ -128,7 +133,7 @@ proptest! {
     }
 
     #[test]
-    fn decoding_never_panics(kind in 0u8..16, bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn decoding_never_panics(kind in 0u8..=17, bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         let framed = [vec![FORMAT, kind], bytes].concat();
         let _ = Signed::decode(Bytes::from(framed));
     }

@@ -32,6 +32,7 @@ pub(super) enum AdoptError {
 }
 
 /// The state to adopt, and how this replica's history relates to it.
+#[derive(Debug, Clone, Copy)]
 pub(super) struct Goal {
     pub(super) checksum: Checksum,
     pub(super) chain: ChainHash,
@@ -43,8 +44,12 @@ pub(super) struct Goal {
     pub(super) continues_log: bool,
 }
 
-/// The winner's state, ready to replace this one.
-struct Adoption {
+/// The winner's verified state. It is valid while this replica's tree does not change.
+#[derive(Debug)]
+pub(super) struct Adoption {
+    goal: Goal,
+    /// It only extends this replica's history.
+    is_delta: bool,
     history: History,
     tree: Tree,
     log: Log,
@@ -53,6 +58,21 @@ struct Adoption {
 }
 
 impl Replica {
+    /// The version after which the state that this replica is fetching will discard its own writes, if there are any.
+    /// That state is adopted only after the pending outputs have been executed.
+    #[must_use]
+    pub fn discards_after(&self) -> Option<u64> {
+        let common = match &self.phase {
+            Phase::Update(update) if !update.done => match update.catch_up {
+                CatchUp::Index { common } => common,
+                CatchUp::Nothing | CatchUp::Delta => return None,
+            },
+            Phase::Learning(learner) => learner.common,
+            _ => return None,
+        };
+        (common < self.tree.version()).then_some(common)
+    }
+
     fn update(&mut self) -> Result<&mut Update, AdoptError> {
         match &mut self.phase {
             Phase::Update(update) => Ok(update),
@@ -82,14 +102,14 @@ impl Replica {
         self.send_control(Message::IndexRequest { round, sums });
     }
 
-    /// Requests the entries that the complete index shows to be missing, or adopts the state if there are none.
+    /// Requests the entries that the complete index shows to be missing, or verifies the state if there are none.
     pub(super) fn compare_index(&mut self) -> Result<(), AdoptError> {
         let Phase::Update(update) = &mut self.phase else { return Err(AdoptError::Incomplete) };
         let (wanted, surplus) = update.received.compare(&self.tree);
         update.surplus = surplus;
         let round = update.round;
         if wanted.is_empty() {
-            return self.adopt_index();
+            return self.complete_index();
         }
         let pieces = wanted.chunks(WANT_MAX);
         let count = pieces.len();
@@ -101,7 +121,7 @@ impl Replica {
     }
 
     /// This replica is a prefix of the winner's history: adds what came after its version.
-    pub(super) fn adopt_delta(&mut self) -> Result<(), AdoptError> {
+    pub(super) fn complete_delta(&mut self) -> Result<(), AdoptError> {
         let since = self.tree.version();
         let received = mem::take(&mut self.update()?.received);
         let history = received.history.ok_or(AdoptError::Incomplete)?;
@@ -111,31 +131,28 @@ impl Replica {
         let entries = received.entries.into_iter().filter(|entry| entry.head().version > since).collect();
         let log = extended(self.log.clone(), records)?;
         let goal = self.goal()?;
-        let adoption = self.prepare(history, log, entries, removed, &goal)?;
-        self.stats.deltas_adopted += 1;
-        self.adopt(adoption, goal.common);
-        self.promise();
+        let adoption = Adoption { is_delta: true, ..self.prepare(history, log, entries, removed, goal)? };
+        self.update()?.adoption = Some(adoption);
         Ok(())
     }
 
     /// This replica diverged or is far behind.
-    pub(super) fn adopt_index(&mut self) -> Result<(), AdoptError> {
+    pub(super) fn complete_index(&mut self) -> Result<(), AdoptError> {
         let update = self.update()?;
         let received = mem::take(&mut update.received);
         let surplus = mem::take(&mut update.surplus);
         let goal = self.goal()?;
-        self.replace_by_index(received, surplus, &goal)?;
-        self.promise();
+        self.update()?.adoption = Some(self.prepare_index(received, surplus, goal)?);
         Ok(())
     }
 
-    /// Replaces the entries that differ, and saves this replica's writes after the common version as a conflict copy.
-    pub(super) fn replace_by_index(
-        &mut self,
+    /// Verifies the state that results from replacing the entries that differ.
+    pub(super) fn prepare_index(
+        &self,
         received: Received,
         surplus: Vec<u64>,
-        goal: &Goal,
-    ) -> Result<(), AdoptError> {
+        goal: Goal,
+    ) -> Result<Adoption, AdoptError> {
         let history = received.history.ok_or(AdoptError::Incomplete)?;
         let first = received.records.first().map_or(history.root.version.saturating_add(1), Record::version);
         let base = if goal.continues_log {
@@ -144,11 +161,7 @@ impl Replica {
             Log::new(first.saturating_sub(1), history.chain)
         };
         let log = extended(base, received.records)?;
-        let adoption = self.prepare(history, log, received.entries, surplus, goal)?;
-        self.stats.indexes_adopted += 1;
-        self.keep_conflict(&adoption, goal);
-        self.adopt(adoption, goal.common);
-        Ok(())
+        self.prepare(history, log, received.entries, surplus, goal)
     }
 
     fn prepare(
@@ -157,7 +170,7 @@ impl Replica {
         log: Log,
         entries: Vec<Entry>,
         removed: Vec<u64>,
-        goal: &Goal,
+        goal: Goal,
     ) -> Result<Adoption, AdoptError> {
         let changed = entries.iter().map(Entry::inode).collect();
         let own = |entry: Entry| match self.tree.entry(entry.inode()) {
@@ -171,11 +184,11 @@ impl Replica {
         if !same || log.tip() != tree.version() {
             return Err(AdoptError::Checksum);
         }
-        Ok(Adoption { history, tree, log, changed, removed })
+        Ok(Adoption { goal, is_delta: false, history, tree, log, changed, removed })
     }
 
-    fn keep_conflict(&mut self, adoption: &Adoption, goal: &Goal) {
-        let (version, common, diverged) = (self.tree.version(), goal.common, goal.diverged);
+    fn keep_conflict(&mut self, adoption: &Adoption) {
+        let (version, Goal { common, diverged, .. }) = (self.tree.version(), adoption.goal);
         if version <= common && !diverged {
             return;
         }
@@ -205,8 +218,15 @@ impl Replica {
         }
     }
 
-    fn adopt(&mut self, adoption: Adoption, common: u64) {
-        let Adoption { history, tree, log, changed, removed } = adoption;
+    /// Replaces this replica's state, and saves its writes after the common version as a conflict copy.
+    pub(super) fn adopt(&mut self, adoption: Adoption) {
+        if adoption.is_delta {
+            self.stats.deltas_adopted += 1;
+        } else {
+            self.stats.indexes_adopted += 1;
+            self.keep_conflict(&adoption);
+        }
+        let Adoption { goal: Goal { common, .. }, history, tree, log, changed, removed, .. } = adoption;
         let removed: Vec<u64> = removed.into_iter().filter(|inode| tree.entry(*inode).is_none()).collect();
         removed.iter().for_each(|inode| self.builder.delete_entry(*inode));
         let stored = self.staging.release(&mut self.builder, &tree);

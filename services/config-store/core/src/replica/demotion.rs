@@ -1,137 +1,185 @@
-//! A far-behind replica whose transfer blocks every write gives up its vote, if the others can then continue (`reduced.rs`).
+//! Far-behind replicas whose transfer blocks every write give up their votes, if the others can then continue (`reduced.rs`).
 //! See `docs/internals/replication.md`, "Demotion".
 //!
 //! For all rules, a demotion is the replica's departure from the group, and its promotion is its return. The only difference is
 //! that it still receives the group's messages, so that it can be a learner. When it leaves affects availability only.
 
-use std::{iter, time::Instant};
+use std::{collections::BTreeMap, iter, time::Instant};
 
 use quorate_types::NodeId;
 
 use super::{
     Replica,
-    phase::{Group, Phase, Update},
+    overriding::skipped_rounds,
+    phase::{Exchange, Group, Phase, Update},
 };
 use crate::{
+    epoch::Epoch,
     io::Reason,
-    message::{Message, RoundId},
+    level::Feature,
+    message::{MemberState, Message, RoundId},
+    sync,
 };
 
+/// The demotions since the last delivered group membership. All members have the same.
+#[derive(Debug, Default)]
+pub(super) struct Demotions {
+    /// Replicas that receive the group's messages, but do not count as members.
+    nodes: Vec<NodeId>,
+    /// The round of the last demotion, until the next promotion. Its other losers may follow.
+    abandoned: Option<RoundId>,
+    /// The highest epoch of an abandoned round. It exceeds all epochs and promises of the demoted replicas.
+    skipped: Epoch,
+}
+
 impl Group {
-    /// Whether a message of this node counts. A demoted one only fetches, touches, and requests its promotion.
+    /// Whether a message of this node counts. A demoted one only fetches, touches, and requests its return.
     pub(super) fn admits(&self, from: NodeId, message: &Message) -> bool {
         self.members.contains(&from)
-            || (self.demoted.contains(&from)
+            || (self.demotions.nodes.contains(&from)
                 && matches!(
                     message,
-                    Message::Fetch { .. } | Message::Operation { .. } | Message::SyncRequest
+                    Message::Fetch { .. }
+                        | Message::Operation { .. }
+                        | Message::Promote { .. }
+                        | Message::SyncRequest
                 ))
+    }
+
+    /// The epoch that a round with these states begins. The demoted replicas can enter it too.
+    pub(super) fn next_epoch(&self, states: &BTreeMap<NodeId, MemberState>) -> Epoch {
+        let next = sync::next_epoch(self.ring, states).max(Epoch::after(self.demotions.skipped, self.ring));
+        Epoch { round: next.round.saturating_add(skipped_rounds(states)), ..next }
     }
 }
 
 impl Replica {
     pub(super) fn is_demoted(&self, node: NodeId) -> bool {
-        self.group.as_ref().is_some_and(|group| group.demoted.contains(&node))
+        self.group.as_ref().is_some_and(|group| group.demotions.nodes.contains(&node))
     }
 
     /// The members and the demoted replicas: all that may adopt the state of an epoch that begins now.
     pub(super) fn receivers(&self) -> Vec<NodeId> {
-        self.group.iter().flat_map(|group| group.members.iter().chain(&group.demoted)).copied().collect()
+        let groups = self.group.iter();
+        groups.flat_map(|group| group.members.iter().chain(&group.demotions.nodes)).copied().collect()
     }
 
-    /// For [`Report::can_continue`](crate::lineage::Report::can_continue).
-    pub(super) fn can_continue(&self) -> bool {
-        if self.configured_votes().is_some() { self.has_kept_vote() } else { self.overriding_group.is_some() }
+    /// Whether all members take part in the round, and support demotions.
+    pub(super) fn supports_demotion(&self, states: &BTreeMap<NodeId, MemberState>) -> bool {
+        let supports = |node: &NodeId| self.levels.supported_by(*node) >= Feature::Demotion.level();
+        states.len() == self.members().len() && states.keys().all(supports)
     }
 
-    /// When [`Self::request_demotion`] acts.
-    pub(super) fn demotion_deadline(&self) -> Option<Instant> {
+    /// The current round, if this replica's demotion would let the others write.
+    fn blocked_round(&self) -> Option<&Update> {
         let Phase::Update(update) = &self.phase else { return None };
+        let survivors = update.window.as_ref()?.survivors.as_ref()?;
         // With a QDevice, a witness has missed no epoch. Under `two_node`, it may have lost a split.
         let has_missed_nothing = self.device.is_some() && self.has_kept_vote();
+        (self.may_demote && !update.done && !has_missed_nothing && !survivors.contains(&self.settings.node))
+            .then_some(update)
+    }
+
+    /// When [`Self::demote_if_overdue`] acts.
+    pub(super) fn demotion_deadline(&self) -> Option<Instant> {
+        self.blocked_round().and(self.behind_since).map(|since| since + self.settings.transfer_wait)
+    }
+
+    pub(super) fn demote_if_overdue(&mut self, now: Instant) {
+        if self.demotion_deadline().is_some_and(|deadline| deadline <= now) {
+            self.abandon_transfer();
+        }
+    }
+
+    fn abandon_transfer(&mut self) {
+        if let Some(update) = self.blocked_round() {
+            self.request_demotion(update.round, update.epoch, update.electorate.is_some());
+        }
+    }
+
+    /// At a blank replica whose vote stops a round (rule 7). Returns whether it leaves the round to the others.
+    pub(super) fn demote_if_blank(&mut self, exchange: &Exchange, epoch: Epoch) -> bool {
+        let Exchange { round, states, proposal, .. } = exchange;
+        let others = states.keys().copied().filter(|node| !self.wiped_nodes.contains(node)).collect();
         let is_useful = self.may_demote
-            && update.window.is_some()
-            && !update.done
-            && !has_missed_nothing
-            && self.others_can_continue(update);
-        is_useful.then(|| update.timer.started + self.settings.transfer_wait)
+            && self.wiped_nodes.contains(&self.settings.node)
+            && self.supports_demotion(states)
+            && self.could_continue(states, &others);
+        if is_useful {
+            self.request_demotion(*round, epoch, proposal.is_some());
+        }
+        is_useful
     }
 
-    /// Whether all other participants are ready and need this one's vote, but could form a reduced group.
-    fn others_can_continue(&self, update: &Update) -> bool {
-        let Some(view) = self.view_of_ring().and(self.group_view.as_ref()) else { return false };
-        let others: Vec<NodeId> =
-            update.participants.iter().copied().filter(|node| *node != self.settings.node).collect();
-        let are_ready = others.iter().all(|node| update.ready.contains(node));
-        if !are_ready || !view.quorate || view.votes_of(&others) == 0 || view.check(&others).is_ok() {
-            return false;
-        }
-        // They have promised this round's epoch, so its electorate binds them, and that includes this replica.
-        if let Some(electorate) = &update.electorate {
-            let mut states = update.states.clone();
-            states
-                .values_mut()
-                .for_each(|state| state.electorates.0.push((update.epoch, electorate.clone())));
-            return self.may_be_reduced_to(view, &others)
-                && self.satisfies_electorates(&states, &others.into_iter().collect());
-        }
-        let mut reports = others.iter().filter_map(|node| update.states.get(node)?.report.as_deref());
-        reports.any(|report| report.can_continue)
-            && match self.configured_votes() {
-                Some(_) => self.may_be_reduced_to(view, &others),
-                // An override has no electorate that would keep this replica out of a majority of other nodes.
-                None => !view.is_overridden && view.votes_of(&others) >= view.expected_votes.div_ceil(2),
-            }
-    }
-
-    /// Abandons a round whose transfer takes too long. This replica sends no `Ready` for it, so it cannot become a witness
+    /// Abandons a round. The request precedes all later messages of this replica, so no round can make it a witness
     /// before the demotion takes effect.
-    pub(super) fn request_demotion(&mut self, now: Instant) {
-        if self.demotion_deadline().is_some_and(|deadline| deadline <= now)
-            && let Phase::Update(update) = &self.phase
-        {
-            let (round, epoch) = (update.round, update.epoch);
-            // The loser of a split is the whole electorate of its own epoch. From now on, it must wait for the others too.
-            if let Some(electorate) = self.device_electorate().filter(|_| update.electorate.is_none()) {
-                self.electorates.promise(iter::empty(), self.epoch, (epoch, electorate));
-                self.builder.touch_meta();
-            }
-            self.synced_tenure = None;
-            self.send_control(Message::Demote { round });
-            self.enter(Phase::Excluded(None), Reason::LeftOut);
-            // The request is delivered, or another round or group precedes it. Each of these sets the timer.
-            self.start_at = None;
+    fn request_demotion(&mut self, round: RoundId, epoch: Epoch, has_proposal: bool) {
+        // The loser of a split is the whole electorate of its own epoch. From now on, it must wait for the others too.
+        if let Some(electorate) = self.device_electorate().filter(|_| !has_proposal) {
+            self.electorates.promise(iter::empty(), self.epoch, (epoch, electorate));
+            self.builder.touch_meta();
         }
+        self.synced_tenure = None;
+        self.send_control(Message::Demote { round, epoch });
+        self.enter(Phase::Excluded(None), Reason::LeftOut);
+        // The request is delivered, or another round or group precedes it. Each of these sets the timer.
+        self.start_at = None;
     }
 
     /// Handles a member's request, at the same position in the total order for all members.
-    pub(super) fn demote(&mut self, now: Instant, node: NodeId, round: RoundId) {
-        let Some(mut group) = self.group.take_if(|group| group.round == Some(round)) else { return };
+    pub(super) fn demote(&mut self, now: Instant, node: NodeId, round: RoundId, epoch: Epoch) {
+        let Some(group) = &self.group else { return };
+        if group.round == Some(round) {
+            // The other losers follow at once, instead of blocking one round each.
+            self.abandon_transfer();
+        } else if group.demotions.abandoned != Some(round) {
+            return;
+        }
+        let Some(Group { ring, mut members, mut demotions, .. }) = self.group.take() else { return };
         tracing::info!(node = %self.settings.node, demoted = %node, "a member is far behind and catches up without its vote");
         if node == self.settings.node {
             self.may_demote = false;
+            self.synced_tenure = None;
             self.stats.demotions += 1;
         }
-        group.members.retain(|member| *member != node);
-        group.demoted.push(node);
-        self.enter_group(now, group.ring, group.members, group.demoted);
+        members.retain(|member| *member != node);
+        demotions.nodes.push(node);
+        demotions.abandoned = Some(round);
+        demotions.skipped = demotions.skipped.max(epoch);
+        self.enter_group(now, ring, members, demotions);
     }
 
-    /// Handles a demoted replica's request for a round.
-    pub(super) fn promote(&mut self, now: Instant, node: NodeId) {
-        self.commit_before_group_change();
-        let Some(mut group) = self.group.take() else { return };
-        group.demoted.retain(|demoted| *demoted != node);
-        group.members.push(node);
-        self.enter_group(now, group.ring, group.members, group.demoted);
-    }
-
-    /// Leaves the epoch as soon as a demoted replica has caught up, before it reports or commits anything. It requests its
-    /// promotion once that state is stored.
-    pub(super) fn leave_epoch_if_demoted(&mut self, now: Instant) {
-        if matches!(self.phase, Phase::Active(_)) && self.is_demoted(self.settings.node) {
-            self.enter(Phase::Excluded(None), Reason::LeftOut);
-            self.arm(now, self.settings.step);
+    /// At a demoted learner that has its snapshot.
+    pub(super) fn request_promotion(&mut self) {
+        if let Some(round) = self.group.as_ref().and_then(|group| group.round) {
+            self.send_control(Message::Promote { round });
         }
+    }
+
+    /// Handles that request. It ends the others' epoch, so the replica adopts its snapshot here: it lacks none of their
+    /// writes, and until now it has held no part of a history that they continue without it.
+    pub(super) fn promote(&mut self, now: Instant, node: NodeId, round: RoundId) {
+        if !self.is_demoted(node) || self.group.as_ref().is_none_or(|group| group.round != Some(round)) {
+            return;
+        }
+        self.commit_before_group_change();
+        if node == self.settings.node {
+            self.join_epoch(now);
+        }
+        self.share_override([node]);
+        self.readmit(now, |demoted| demoted == node);
+    }
+
+    /// Handles the request for a round by a demoted replica that cannot catch up. The others may need more votes than its own.
+    pub(super) fn end_demotions(&mut self, now: Instant) {
+        self.commit_before_group_change();
+        self.readmit(now, |_| true);
+    }
+
+    fn readmit(&mut self, now: Instant, is_readmitted: impl Fn(NodeId) -> bool) {
+        let Some(Group { ring, mut members, mut demotions, .. }) = self.group.take() else { return };
+        members.extend(demotions.nodes.extract_if(.., |node| is_readmitted(*node)));
+        demotions.abandoned = None;
+        self.enter_group(now, ring, members, demotions);
     }
 }

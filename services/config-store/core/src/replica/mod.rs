@@ -27,6 +27,7 @@ mod learner;
 mod levels;
 mod locks;
 mod observer;
+mod overriding;
 mod phase;
 mod reduced;
 mod reporting;
@@ -192,11 +193,15 @@ pub struct Replica {
     reduced: Option<QuorumView>,
     /// The group that wrote with lowered expected votes, while it stays quorate and no other group begins an epoch.
     overriding_group: Option<Vec<NodeId>>,
+    /// False once a round has shown that the current replica group would not continue that group's history.
+    may_extend_override: bool,
     withdrawal: Withdrawal,
     /// When this replica last left the group because of its disk.
     withdrew_at: Option<Instant>,
-    /// False from a demotion until this replica completes a round or the group changes, so that demotions do not repeat.
+    /// False from a demotion until an epoch begins or the group changes, so that a useless demotion is not repeated.
     may_demote: bool,
+    /// The first round that may have ended in a demotion, since this replica last had a winner's state.
+    behind_since: Option<Instant>,
     /// The last view in which this replica could write.
     quorate_view: Option<QuorumView>,
     rounds: u64,
@@ -286,9 +291,11 @@ impl Replica {
             group_view: None,
             reduced: None,
             overriding_group: None,
+            may_extend_override: true,
             withdrawal: Withdrawal::default(),
             withdrew_at: None,
             may_demote: true,
+            behind_since: None,
             quorate_view: None,
             rounds: 0,
             update_doublings: 0,
@@ -361,7 +368,7 @@ impl Replica {
             // Not within a burst, which may still contain the awaited messages.
             self.watch_stragglers(now);
             self.learn(now);
-            self.request_demotion(now);
+            self.demote_if_overdue(now);
             self.update_withdrawal(now);
         }
         self.expire_touches(now);
@@ -546,9 +553,10 @@ impl Replica {
                 state.report = report.map(|(_, report)| report);
                 self.member_state(now, from, round, state, Announcement::from_serial(serial));
             }
-            Message::SyncRequest if self.is_demoted(from) => self.promote(now, from),
+            Message::SyncRequest if self.is_demoted(from) => self.end_demotions(now),
+            Message::Promote { round } => self.promote(now, from, round),
             Message::SyncRequest => self.sync_request(now, from),
-            Message::Demote { round } => self.demote(now, from, round),
+            Message::Demote { round, epoch } => self.demote(now, from, round, epoch),
             Message::Fetch { to, request } => self.fetch_message(now, from, to, request),
             Message::Fetched { to, response } if to == self.settings.node => {
                 match Confirmation::decode(response.clone()) {
@@ -619,6 +627,10 @@ impl Replica {
         self.follow_votes(now);
         self.update_level_nodes();
         self.send_withheld_state(awaited);
+        if matches!(self.phase, Phase::Update(_)) {
+            self.promise_if_due();
+            self.batch_waits = true;
+        }
         self.follow_level(now);
         self.follow_report(now);
     }
@@ -638,7 +650,6 @@ impl Replica {
 
     /// Runs timers, commits and sends after every input.
     fn settle(&mut self, now: Instant) {
-        self.leave_epoch_if_demoted(now);
         self.act_on_timer(now);
         self.commit();
         self.announce_state();

@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use quorate_types::NodeId;
@@ -98,7 +98,7 @@ impl Replica {
     fn observed_epoch(&mut self, now: Instant, observer: Observer) {
         let Observer { participants, proposal, states, ready, .. } = observer;
         let Some(group) = &self.group else { return };
-        let (winner, epoch) = (sync::winner(&states), sync::next_epoch(group.ring, &states));
+        let (winner, epoch) = (sync::winner(&states), group.next_epoch(&states));
         let target = &states[&winner];
         let has_begun = ready.values().all(|ready| *ready == (epoch, target.checksum));
         if !has_begun || self.promised.max(self.epoch) >= epoch || !self.support_learners(&participants) {
@@ -124,9 +124,12 @@ impl Replica {
         self.wiped_nodes.clear();
         self.awaited_nodes.clear();
         self.start_at = None;
+        self.may_demote = true;
         let start =
             EpochStart { lineage, epoch, electorate: proposal.map(|proposal| proposal.next), participants };
         let (common, diverged) = match sync::catch_up(target, &own) {
+            // It enters no epoch before its promotion.
+            CatchUp::Nothing if self.is_demoted(self.settings.node) => return self.arm(now, Duration::ZERO),
             CatchUp::Nothing => {
                 self.epochs = target.epochs.clone();
                 self.builder.put_epochs(&self.epochs);

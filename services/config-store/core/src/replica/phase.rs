@@ -6,8 +6,9 @@ use bytes::{Bytes, BytesMut};
 use quorate_types::{NodeId, RingId};
 
 use super::{
-    Replica, confirming::Confirmations, learner::Learner, observer::Observer, reports::Reports,
-    snapshots::Snapshot, stragglers::StepTimer, transfer_window::TransferWindow,
+    Replica, adopt::Adoption, confirming::Confirmations, demotion::Demotions, learner::Learner,
+    observer::Observer, reports::Reports, snapshots::Snapshot, stragglers::StepTimer,
+    transfer_window::TransferWindow,
 };
 use crate::{
     ack::Ledger,
@@ -29,8 +30,7 @@ pub(super) struct Group {
     pub(super) ring: RingId,
     /// By node id.
     pub(super) members: Vec<NodeId>,
-    /// Replicas that receive the group's messages, but do not count as members (`demotion.rs`).
-    pub(super) demoted: Vec<NodeId>,
+    pub(super) demotions: Demotions,
     /// The last round that was started with these members.
     pub(super) round: Option<RoundId>,
     /// False from a transitional configuration to the next regular one.
@@ -87,13 +87,15 @@ pub(super) struct Update {
     pub(super) again: bool,
     /// Transfers that this replica, the winner, has yet to send.
     pub(super) jobs: VecDeque<Job>,
-    /// Set if the only loser acknowledges its pieces.
+    /// Set if the round may end in a demotion.
     pub(super) window: Option<TransferWindow>,
     /// Entries that losers have requested so far.
     pub(super) wants: BTreeMap<NodeId, Vec<u64>>,
     /// The entries that this replica, a loser, needs and has received.
     pub(super) catch_up: CatchUp,
     pub(super) received: Received,
+    /// The winner's state, verified but not adopted yet.
+    pub(super) adoption: Option<Adoption>,
     /// Inodes that this replica must remove, known once the index has arrived.
     pub(super) surplus: Vec<u64>,
     /// The local tree does not match its history: every replaced entry goes into the conflict copy.

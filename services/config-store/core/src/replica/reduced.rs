@@ -3,13 +3,12 @@
 //! This only admits a round. Rules 8 and 10 still decide whether it proceeds, all members of the group take part in it, and
 //! all store each write. See `docs/internals/replication.md`, "Members without a replica".
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use quorate_types::NodeId;
 
-use super::{Replica, phase::Phase};
-use crate::{
-    level::Feature,
-    quorum::{ChangingRule, QuorumView},
-};
+use super::{Replica, overriding::overriding_nodes, phase::Update};
+use crate::{level::Feature, message::MemberState, quorum::QuorumView};
 
 impl Replica {
     /// The view by which the group's votes are counted.
@@ -39,8 +38,7 @@ impl Replica {
             view.quorate
                 && view.check(members).is_err()
                 && view.votes_of(members) > 0
-                && (self.overriding_group.as_deref() == Some(members)
-                    || self.may_be_reduced_to(view, members))
+                && (self.is_admitted_by_override() || self.may_be_reduced_to(view, members))
         });
         self.reduced = reduced.map(|view| view.reduced_to(members));
     }
@@ -60,18 +58,36 @@ impl Replica {
         }
     }
 
-    /// A returning node raises expected votes that an override or `last_man_standing` has lowered.
-    /// Until its replica has joined an epoch, it knows no more than while it was away.
-    fn next_overriding_group(&self) -> Option<Vec<NodeId>> {
-        let members = &self.group.as_ref()?.members;
-        let is_quorate = self.view.as_ref()?.quorate;
-        let Some(view) = self.view_of_ring().filter(|_| matches!(self.phase, Phase::Active(_))) else {
-            return self.overriding_group.clone().filter(|_| is_quorate);
-        };
-        let is_lowered = |rule: &ChangingRule| view.expected_votes < rule.configured.values().sum();
-        let expects_fewer = view.is_overridden || view.changing_rule.as_ref().is_some_and(is_lowered);
-        let has_begun = expects_fewer && view.check(members).is_ok();
-        (has_begun || (is_quorate && self.overriding_group.as_ref() == Some(members)))
-            .then(|| members.clone())
+    /// Whether these participants of a round lack the votes, but could begin an epoch as a reduced group.
+    pub(super) fn could_continue(
+        &self,
+        states: &BTreeMap<NodeId, MemberState>,
+        nodes: &BTreeSet<NodeId>,
+    ) -> bool {
+        let Some(view) = self.view_of_ring().and(self.group_view.as_ref()) else { return false };
+        let list = Vec::from_iter(nodes.iter().copied());
+        if !view.quorate || view.votes_of(&list) == 0 || view.check(&list).is_ok() {
+            return false;
+        }
+        let overriding = overriding_nodes(states);
+        if !self.may_be_reduced_to(view, &list) && (overriding.is_empty() || !overriding.is_subset(nodes)) {
+            return false;
+        }
+        if view.changing_rule.is_some() {
+            return self.satisfies_electorates(states, nodes);
+        }
+        let states: BTreeMap<_, _> = nodes.iter().map(|node| (*node, states[node].clone())).collect();
+        let mut reports = states.values().filter_map(|state| state.report.as_deref());
+        reports.any(|report| report.has_kept_vote) || self.may_have_continued(&states).is_empty()
+    }
+
+    /// The states of a round, with the electorate that its ready participants have promised since.
+    pub(super) fn states_with_promises(&self, update: &Update) -> BTreeMap<NodeId, MemberState> {
+        let electorate = update.electorate.clone().or_else(|| self.device_electorate());
+        let mut states = update.states.clone();
+        for (_, state) in states.iter_mut().filter(|(node, _)| update.ready.contains(node)) {
+            state.electorates.0.extend(electorate.clone().map(|it| (update.epoch, it)));
+        }
+        states
     }
 }

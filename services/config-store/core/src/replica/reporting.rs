@@ -62,7 +62,8 @@ impl Replica {
                 overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
                 asserts_override,
                 is_witness: self.is_witness(),
-                can_continue: self.can_continue(),
+                has_kept_vote: self.has_kept_vote(),
+                is_overriding: self.is_overriding(),
                 conf_version: self.conf_version(),
                 edit_digest,
             })

@@ -14,6 +14,7 @@ use quorate_types::{NodeId, RingId};
 
 use super::{
     Replica, Settings,
+    demotion::Demotions,
     observer::Observer,
     phase::{Exchange, Group, Phase},
     storing::InFlight,
@@ -67,7 +68,7 @@ impl Replica {
             return self.detach(Reason::GroupChanged);
         }
         self.may_demote = true;
-        self.enter_group(now, ring, members, Vec::new());
+        self.enter_group(now, ring, members, Demotions::default());
     }
 
     /// Ends the epoch or the round, and starts over with these members.
@@ -76,13 +77,14 @@ impl Replica {
         now: Instant,
         ring: RingId,
         mut members: Vec<NodeId>,
-        demoted: Vec<NodeId>,
+        demotions: Demotions,
     ) {
         members.sort_unstable();
         members.dedup();
         self.outbox.reset();
         self.delivery = DeliveryTime::default();
-        self.group = Some(Group { ring, members, demoted, round: None, settled: true });
+        self.group = Some(Group { ring, members, demotions, round: None, settled: true });
+        self.may_extend_override = true;
         self.levels.confirmed.clear();
         self.wiped_nodes.clear();
         self.awaited_nodes.clear();
@@ -202,7 +204,11 @@ impl Replica {
         let states = exchange.states.clone();
         let responding: Vec<NodeId> = states.keys().copied().collect();
         let enough = self.group_view.as_ref()?.check(&responding).is_ok();
-        (enough && !responding.is_empty() && self.may_succeed(None, &states)).then_some(responding)
+        (enough
+            && !responding.is_empty()
+            && !self.would_block_survivors(&states)
+            && self.may_succeed(None, &states))
+        .then_some(responding)
     }
 
     pub(super) fn sync_start(

@@ -23,6 +23,8 @@ const QUICK_STEP: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The largest transfer that the other participants wait for, in bytes.
 pub(super) const ROUND_TRANSFER_MAX: usize = 64 * 1024;
+/// After this many rounds have stalled, a far-behind member is no longer left out: it may be able to replace a hung one.
+const STALLS_MAX: u32 = 2;
 /// About the size of a log record, or of an entry without its content.
 const ITEM_BYTES: usize = 128;
 
@@ -73,7 +75,7 @@ impl Replica {
 
     /// Whether a round may continue with these participants only. Blank ones do not count, which satisfies rule 7. A member that
     /// is known to run an older release is waited for, because it catches up only in a round.
-    fn suffice(&self, states: &BTreeMap<NodeId, MemberState>, nodes: &BTreeSet<NodeId>) -> bool {
+    pub(super) fn suffice(&self, states: &BTreeMap<NodeId, MemberState>, nodes: &BTreeSet<NodeId>) -> bool {
         let Some(view) = self.group_view.as_ref().filter(|_| self.may_start()) else { return false };
         let has_history = |node: &NodeId| states.get(node).is_some_and(|state| !state.is_blank());
         let voters: Vec<NodeId> = nodes.iter().copied().filter(has_history).collect();
@@ -94,12 +96,25 @@ impl Replica {
         self.begun.is_some() && !is_overridden
     }
 
+    /// Whether a round of only these members may need a large transfer, which a round of all would end by a demotion.
+    pub(super) fn would_block_survivors(&self, states: &BTreeMap<NodeId, MemberState>) -> bool {
+        let target = &states[&sync::winner(states)];
+        // Only a replica with the winner's state knows the sizes.
+        let is_current = states
+            .get(&self.settings.node)
+            .is_some_and(|own| sync::catch_up(target, own) == CatchUp::Nothing);
+        self.survivors(target, states).is_some()
+            && !(is_current && self.suffice(states, &self.near_nodes(target, states)))
+    }
+
     /// This replica's remedy for the current step, and the members that have responded in it.
     fn remedy(&self) -> Option<(Remedy, BTreeSet<NodeId>)> {
         let (participants, responded, is_enough) = match &self.phase {
             Phase::Exchange(exchange) => {
                 let responded: BTreeSet<NodeId> = exchange.states.keys().copied().collect();
-                let is_enough = self.may_skip_unknown() && self.suffice(&exchange.states, &responded);
+                let is_enough = self.may_skip_unknown()
+                    && self.suffice(&exchange.states, &responded)
+                    && !self.would_block_survivors(&exchange.states);
                 (&exchange.participants, responded, is_enough)
             }
             Phase::Update(update) => {
@@ -169,13 +184,17 @@ impl Replica {
         target: &MemberState,
         states: &BTreeMap<NodeId, MemberState>,
     ) -> bool {
-        let near = states.iter().filter(|(_, state)| self.is_near(target, state));
-        let near: BTreeSet<NodeId> = near.map(|(node, _)| *node).collect();
-        let narrows = near.len() < states.len() && self.suffice(states, &near);
+        let near = self.near_nodes(target, states);
+        let narrows =
+            near.len() < states.len() && self.update_doublings < STALLS_MAX && self.suffice(states, &near);
         if narrows {
             self.narrow(near, "far behind");
         }
         narrows
+    }
+
+    fn near_nodes(&self, target: &MemberState, states: &BTreeMap<NodeId, MemberState>) -> BTreeSet<NodeId> {
+        states.iter().filter(|(_, state)| self.is_near(target, state)).map(|(node, _)| *node).collect()
     }
 
     fn is_near(&self, target: &MemberState, state: &MemberState) -> bool {

@@ -1,12 +1,11 @@
-//! Flow control for a transfer within a round that may end in a [demotion](super::demotion).
+//! A transfer within a round that may end in a [demotion](super::demotion): its flow control, and the deferred promise.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::NodeId;
 
-use super::{Replica, phase::Phase, stragglers::ROUND_TRANSFER_MAX};
+use super::{Replica, overriding::overriding_nodes, phase::Phase, stragglers::ROUND_TRANSFER_MAX};
 use crate::{
-    level::Feature,
     message::{MemberState, Message, PIECE_MAX},
     sync::{self, CatchUp},
 };
@@ -17,51 +16,115 @@ const PIECE_MIN: usize = 16 * 1024;
 /// Paces a transfer within a round, so that the next round does not wait long behind an abandoned one.
 ///
 /// The send window cannot do that: the ring delivers a message to its sender megabytes before a slow receiver has it.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug)]
 pub(super) struct TransferWindow {
     pub(super) sent: u64,
-    received: u64,
+    /// The losers that lack the winner's state, each with the bytes that it has acknowledged.
+    pending: BTreeMap<NodeId, u64>,
+    /// At a loser, the bytes of all pieces so far.
+    delivered: u64,
+    /// The participants that could continue if all others were demoted; `None` if no demotion would help.
+    pub(super) survivors: Option<BTreeSet<NodeId>>,
+    /// This replica does not adopt or promise yet: a promise would bind the survivors to an electorate that includes the others.
+    pub(super) defers_promise: bool,
 }
 
 impl TransferWindow {
-    /// The size of the next piece, if one may be sent. About as much may be in flight as has been received.
-    pub(super) fn room(self) -> Option<usize> {
-        let in_flight = self.sent.saturating_sub(self.received);
-        let room = self.received.max(ROUND_TRANSFER_MAX as u64).saturating_sub(in_flight);
+    /// The size of the next piece, if one may be sent. About as much may be in flight as the slowest loser has received.
+    pub(super) fn room(&self) -> Option<usize> {
+        let received = self.pending.values().copied().min().unwrap_or(self.sent);
+        let in_flight = self.sent.saturating_sub(received);
+        let room = received.max(ROUND_TRANSFER_MAX as u64).saturating_sub(in_flight);
         (room > 0).then(|| usize::try_from(room).unwrap_or(usize::MAX).clamp(PIECE_MIN, PIECE_MAX))
     }
 }
 
 impl Replica {
-    /// The window of a round that may end in a demotion: all members take part and support that, and one is behind.
+    /// The window of a round that may end in a demotion: all members take part and support that, one is behind, and the quorum
+    /// rule is not a plain majority. All participants get the same result.
     pub(super) fn transfer_window(
         &self,
         target: &MemberState,
         states: &BTreeMap<NodeId, MemberState>,
     ) -> Option<TransferWindow> {
-        let behind = states.values().filter(|state| sync::catch_up(target, state) != CatchUp::Nothing);
-        let supports = |node: &NodeId| self.levels.supported_by(*node) >= Feature::Demotion.level();
-        (behind.count() == 1 && states.len() == self.members().len() && states.keys().all(supports))
-            .then(TransferWindow::default)
-    }
-
-    /// At the loser, after a piece of this length.
-    pub(super) fn acknowledge_piece(&mut self, length: usize) {
-        if let Phase::Update(update) = &mut self.phase
-            && let Some(window) = update.window.as_mut().filter(|_| !update.done)
-        {
-            window.received += length as u64;
-            let message = Message::Received { round: update.round, bytes: window.received };
-            self.send_control(message);
+        let may_be_reduced = !target.electorates.0.is_empty() || !overriding_nodes(states).is_empty();
+        if !may_be_reduced || !self.supports_demotion(states) {
+            return None;
         }
+        let current = current_nodes(target, states);
+        let behind: Vec<NodeId> = states.keys().copied().filter(|node| !current.contains(node)).collect();
+        (!behind.is_empty()).then(|| TransferWindow {
+            sent: 0,
+            pending: behind.into_iter().map(|node| (node, 0)).collect(),
+            delivered: 0,
+            survivors: None,
+            defers_promise: true,
+        })
     }
 
-    /// At the other participants.
-    pub(super) fn handle_received(&mut self, bytes: u64) {
+    /// Decides whether a demotion would still help, after a message of the round or a new quorum view.
+    pub(super) fn review_transfer(&mut self) {
+        let Phase::Update(update) = &self.phase else { return };
+        let Some(window) = update.window.as_ref().filter(|_| !update.done) else { return };
+        let mut caught_up = update.participants.clone();
+        caught_up.retain(|node| !window.pending.contains_key(node));
+        let is_blocked = !window.pending.is_empty() && !self.suffice(&update.states, &caught_up);
+        let survivors = is_blocked.then(|| match self.view_of_ring() {
+            Some(_) => self.survivors(&update.target, &self.states_with_promises(update)),
+            // The others would not defer their promise if they could not continue.
+            None => update.ready.is_empty().then(|| nodes_of_epoch(&update.target, &update.states)),
+        });
         if let Phase::Update(update) = &mut self.phase
             && let Some(window) = &mut update.window
         {
-            window.received = bytes;
+            window.survivors = survivors.flatten();
+            window.defers_promise &= window.survivors.is_some() && update.ready.is_empty();
         }
     }
+
+    /// The participants with the winner's state, if they could continue. Otherwise all of its epoch: one that has restarted may lack its last batch.
+    pub(super) fn survivors(
+        &self,
+        target: &MemberState,
+        states: &BTreeMap<NodeId, MemberState>,
+    ) -> Option<BTreeSet<NodeId>> {
+        let candidates = [current_nodes(target, states), nodes_of_epoch(target, states)];
+        candidates.into_iter().find(|nodes| self.could_continue(states, nodes))
+    }
+
+    /// At a loser, after a piece of this length. It adopts only where its last acknowledgement is delivered, so that the
+    /// survivors know that it may have their history.
+    pub(super) fn acknowledge_piece(&mut self, length: usize) {
+        let Phase::Update(update) = &mut self.phase else { return };
+        let Some(window) = update.window.as_mut().filter(|it| it.pending.contains_key(&self.settings.node))
+        else {
+            return;
+        };
+        window.delivered += length as u64;
+        let (round, bytes, is_complete) =
+            (update.round, window.delivered, update.done || update.adoption.is_some());
+        self.send_control(Message::Received { round, bytes, is_complete });
+    }
+
+    pub(super) fn handle_received(&mut self, from: NodeId, bytes: u64, is_complete: bool) {
+        let Phase::Update(update) = &mut self.phase else { return };
+        let Some(window) = &mut update.window else { return };
+        if is_complete {
+            window.pending.remove(&from);
+        } else if let Some(received) = window.pending.get_mut(&from) {
+            *received = bytes;
+        }
+    }
+}
+
+/// The participants that have the winner's state.
+fn current_nodes(target: &MemberState, states: &BTreeMap<NodeId, MemberState>) -> BTreeSet<NodeId> {
+    let current = states.iter().filter(|(_, state)| sync::catch_up(target, state) == CatchUp::Nothing);
+    current.map(|(node, _)| *node).collect()
+}
+
+/// Those, and the others that were in the winner's epoch.
+fn nodes_of_epoch(target: &MemberState, states: &BTreeMap<NodeId, MemberState>) -> BTreeSet<NodeId> {
+    let of_epoch = states.iter().filter(|(_, state)| state.epoch == target.epoch);
+    of_epoch.map(|(node, _)| *node).chain(current_nodes(target, states)).collect()
 }

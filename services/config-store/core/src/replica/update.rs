@@ -17,7 +17,7 @@ use super::{
     Replica,
     adopt::AdoptError,
     confirming::Confirmations,
-    phase::{Active, EpochStart, Phase, Update},
+    phase::{Active, EpochStart, Exchange, Phase, Update},
     reports::Reports,
     round::DeliveryTime,
     stragglers::StepTimer,
@@ -43,12 +43,15 @@ impl Replica {
         else {
             unreachable!("states are complete only in an exchange within a group");
         };
-        let (ring, states) = (group.ring, exchange.states);
-        if !self.may_continue_with_blanks(&states) || !self.may_succeed(exchange.proposal.as_ref(), &states) {
-            return self.arm(now, self.exchange_timeout());
+        let epoch = group.next_epoch(&exchange.states);
+        if !self.may_proceed(&exchange) {
+            if !self.demote_if_blank(&exchange, epoch) {
+                self.arm(now, self.exchange_timeout());
+            }
+            return;
         }
+        let states = exchange.states;
         let winner = sync::winner(&states);
-        let epoch = sync::next_epoch(ring, &states);
         let target = states[&winner].clone();
         let catch_up = sync::catch_up(&target, &states[&self.settings.node]);
         tracing::debug!(node = %self.settings.node, %winner, %epoch, version = target.version, ?catch_up, "states");
@@ -59,6 +62,9 @@ impl Replica {
         let serves = is_winner && !timer.has_restarted;
         let jobs = if serves { self.delta_jobs(&target, &states) } else { VecDeque::new() };
         let window = self.transfer_window(&target, &states);
+        if window.is_some() && catch_up != CatchUp::Nothing {
+            self.behind_since.get_or_insert(now);
+        }
         self.phase = Phase::Update(Box::new(Update {
             round: exchange.round,
             participants: exchange.participants,
@@ -75,6 +81,7 @@ impl Replica {
             wants: BTreeMap::new(),
             catch_up,
             received: Received::default(),
+            adoption: None,
             surplus: Vec::new(),
             diverged: false,
             requested_all: false,
@@ -82,7 +89,14 @@ impl Replica {
             ready_batch: None,
         }));
         self.begin_catch_up();
+        self.promise_if_due();
         self.arm(now, self.update_timeout());
+    }
+
+    fn may_proceed(&mut self, Exchange { states, proposal, .. }: &Exchange) -> bool {
+        self.may_continue_with_blanks(states)
+            && self.may_succeed(proposal.as_ref(), states)
+            && self.may_follow_override(states)
     }
 
     /// Creates one shared delta transfer for all replicas whose history is a prefix of this one.
@@ -106,24 +120,32 @@ impl Replica {
     }
 
     fn begin_catch_up(&mut self) {
+        let Phase::Update(update) = &self.phase else { return };
+        let CatchUp::Index { common } = update.catch_up else { return };
+        let diverged = self.detect_divergence(update.winner, update.target.version, common);
+        if let Phase::Update(update) = &mut self.phase {
+            update.diverged = diverged;
+        }
+        self.request_index(false);
+    }
+
+    /// Adopts the winner's state and promises the epoch, once this replica has that state and no demotion can follow.
+    pub(super) fn promise_if_due(&mut self) {
+        self.review_transfer();
         let Phase::Update(update) = &mut self.phase else { return };
-        match update.catch_up {
-            CatchUp::Nothing => {
+        if update.done || update.window.as_ref().is_some_and(|window| window.defers_promise) {
+            return;
+        }
+        match update.adoption.take() {
+            Some(adoption) => self.adopt(adoption),
+            None if update.catch_up == CatchUp::Nothing => {
                 self.epoch = update.target.epoch;
                 self.epochs = update.target.epochs.clone();
                 self.builder.put_epochs(&self.epochs);
-                self.promise();
             }
-            CatchUp::Delta => {}
-            CatchUp::Index { common } => {
-                let (winner, version) = (update.winner, update.target.version);
-                let diverged = self.detect_divergence(winner, version, common);
-                if let Phase::Update(update) = &mut self.phase {
-                    update.diverged = diverged;
-                }
-                self.request_index(false);
-            }
+            None => return,
         }
+        self.promise();
     }
 
     /// Reports and returns whether this replica has diverged: its tree differs from the winner's despite an equal history.
@@ -139,7 +161,7 @@ impl Replica {
 
     /// This replica has the winner's state, and promises the epoch in the same batch. An earlier promise would end a blank
     /// replica's status (rule 7) while its tree is still empty.
-    pub(super) fn promise(&mut self) {
+    fn promise(&mut self) {
         let device_electorate = self.device_electorate();
         let Phase::Update(update) = &mut self.phase else { return };
         update.done = true;
@@ -159,6 +181,9 @@ impl Replica {
             self.electorates.promise(known, update.target.epoch, (update.epoch, electorate.clone()));
         }
         self.builder.touch_meta();
+        let participants = update.participants.clone();
+        self.share_override(participants);
+        self.behind_since = None;
     }
 
     /// Handles a message of the current round, after the exchange.
@@ -182,14 +207,17 @@ impl Replica {
         match message {
             Message::IndexRequest { sums, .. } => self.handle_index_request(from, &sums),
             Message::Want { last, inodes, .. } => self.handle_want(from, last, inodes),
-            Message::Piece { to, kind, first, last, bytes, .. } if to.contains(&self.settings.node) => {
-                self.handle_piece(now, kind, first, last, &bytes);
+            Message::Piece { to, kind, first, last, bytes, .. } => {
+                if to.contains(&self.settings.node) {
+                    self.handle_piece(now, kind, first, last, &bytes);
+                }
                 self.acknowledge_piece(bytes.len());
             }
-            Message::Received { bytes, .. } if from != self.settings.node => self.handle_received(bytes),
+            Message::Received { bytes, is_complete, .. } => self.handle_received(from, bytes, is_complete),
             Message::Ready { epoch, checksum, .. } => self.handle_ready(now, from, epoch, checksum),
             _ => {}
         }
+        self.promise_if_due();
     }
 
     fn is_in_round(&self, from: NodeId, round: RoundId) -> bool {
@@ -222,7 +250,9 @@ impl Replica {
         while self.outbox.has_room() {
             let Phase::Update(update) = &mut self.phase else { return };
             let Some(job) = update.jobs.front_mut() else { return };
-            let Some(bytes_max) = update.window.map_or(Some(PIECE_MAX), TransferWindow::room) else { return };
+            let Some(bytes_max) = update.window.as_ref().map_or(Some(PIECE_MAX), TransferWindow::room) else {
+                return;
+            };
             let piece = job.next_piece(&self.tree, &self.log, bytes_max);
             if let Some(window) = &mut update.window {
                 window.sent += piece.bytes.len() as u64;
@@ -245,7 +275,7 @@ impl Replica {
 
     fn handle_piece(&mut self, now: Instant, kind: StreamKind, first: bool, last: bool, bytes: &[u8]) {
         let Phase::Update(update) = &mut self.phase else { return };
-        if update.done {
+        if update.done || update.adoption.is_some() {
             return;
         }
         if first && kind != StreamKind::Entries {
@@ -260,9 +290,9 @@ impl Replica {
             return;
         }
         let outcome = match (kind, update.catch_up) {
-            (StreamKind::Delta, CatchUp::Delta) => self.adopt_delta(),
+            (StreamKind::Delta, CatchUp::Delta) => self.complete_delta(),
             (StreamKind::Index, CatchUp::Index { .. }) => self.compare_index(),
-            (StreamKind::Entries, CatchUp::Index { .. }) => self.adopt_index(),
+            (StreamKind::Entries, CatchUp::Index { .. }) => self.complete_index(),
             _ => Ok(()),
         };
         if let Err(problem) = outcome {
@@ -317,6 +347,7 @@ impl Replica {
             lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
         lineage.anchor(&target, &participants, &self.receivers());
         self.become_witness();
+        self.extend_overriding_group(&states);
         self.may_demote = true;
         self.levels.agree(&participants);
         let has_learners = self.support_learners(&participants);
@@ -369,6 +400,7 @@ impl Replica {
             confirmations: Confirmations::default(),
         }));
         self.start_at = None;
+        self.behind_since = None;
         self.delivery = DeliveryTime::default();
         (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);
         self.epoch_members =

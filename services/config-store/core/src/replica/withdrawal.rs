@@ -12,7 +12,7 @@ use std::{
 use quorate_types::NodeId;
 
 use super::{Replica, phase::Phase};
-use crate::{epoch::Epoch, io::Reason, message::MemberState};
+use crate::io::Reason;
 
 /// How long an overdue batch may block the others. Together with the second until it is overdue, this fits into an HA lease twice.
 const BLOCKING_MAX: Duration = Duration::from_secs(3);
@@ -90,38 +90,30 @@ impl Replica {
             // Without quorumd it cannot determine this, and cannot continue alone either.
             return self.device_electorate().is_some() && self.members().len() > 1;
         };
-        let others: Vec<NodeId> = self.members().iter().copied().filter(|node| *node != me).collect();
-        if !view.quorate || listed.votes_of(&others) == 0 || view.check(&others).is_ok() {
-            return false;
-        }
-        let may_be_reduced = self.may_be_reduced_to(view, &others);
         match &self.phase {
             Phase::Active(active) => {
+                let others: Vec<NodeId> = self.members().iter().copied().filter(|node| *node != me).collect();
+                if !view.quorate || listed.votes_of(&others) == 0 || view.check(&others).is_ok() {
+                    return false;
+                }
                 let could_succeed = match active.ledger.electorate() {
                     Some(electorate) => electorate.is_quorum(|node| others.contains(&node)),
                     // The others have completed a round, so the vote makes them witnesses.
                     None => self.tenure().is_some(),
                 };
-                may_be_reduced
+                self.may_be_reduced_to(view, &others)
                     && could_succeed
                     && others.iter().all(|node| active.ledger.has_stored_more(*node, me))
             }
             Phase::Update(update) => {
-                let others = BTreeSet::from_iter(others);
-                let mut states = update.states.clone();
-                // The others wrote under an override. This holds only once, because the pending batch has their lineage.
-                let was_given_up =
-                    states.remove(&me).is_some_and(|own| last_override(&own) < last_override(&update.target));
-                (may_be_reduced || was_given_up)
+                // Members outside a narrowed round are far behind or slow, and cannot replace this one.
+                let others: BTreeSet<NodeId> =
+                    update.participants.iter().copied().filter(|node| *node != me).collect();
+                listed.votes_of(&others) > 0
                     && others.is_subset(&update.ready)
-                    && self.satisfies_electorates(&states, &others)
-                    && self.may_have_continued(&states).is_empty()
+                    && self.could_continue(&self.states_with_promises(update), &others)
             }
             _ => false,
         }
     }
-}
-
-fn last_override(state: &MemberState) -> Option<(Epoch, u64)> {
-    state.report.as_ref()?.lineage.last_override
 }

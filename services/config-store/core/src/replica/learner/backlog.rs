@@ -41,8 +41,12 @@ impl Backlog {
         self.operations = Vec::new();
     }
 
+    pub(super) fn is_complete(&self) -> bool {
+        !self.has_gap
+    }
+
     /// The operations, unless one is missing.
     pub(super) fn complete(self) -> Option<Vec<Ordered>> {
-        (!self.has_gap).then_some(self.operations)
+        self.is_complete().then_some(self.operations)
     }
 }

@@ -26,7 +26,7 @@ use self::{
 };
 use super::{
     Replica,
-    adopt::{AdoptError, Goal},
+    adopt::{AdoptError, Adoption, Goal},
     phase::{EpochStart, Parts, Phase},
     reports::Mark,
     touch::Confirmers,
@@ -64,7 +64,7 @@ const FAILURES_MAX: u32 = 8;
 pub(super) struct Learner {
     start: EpochStart,
     /// The last version that this replica shares with the epoch's history.
-    common: u64,
+    pub(super) common: u64,
     /// The local tree does not match its history.
     diverged: bool,
     /// Bucket sums have missed a difference.
@@ -75,6 +75,8 @@ pub(super) struct Learner {
     /// The last durability report of each member.
     reports: BTreeMap<NodeId, Mark>,
     download: Option<Download>,
+    /// Set while a demoted replica waits for its promotion.
+    fetched: Option<Fetched>,
     sources: Sources,
     pub(super) confirmers: Confirmers,
     /// How many requests have timed out.
@@ -83,6 +85,15 @@ pub(super) struct Learner {
     route: Route,
     /// When it requests a round, because it cannot catch up.
     leaves_at: Option<Instant>,
+}
+
+/// A verified snapshot.
+#[derive(Debug)]
+struct Fetched {
+    adoption: Adoption,
+    /// Its position in the epoch.
+    position: u64,
+    backlog: Backlog,
 }
 
 impl Learner {
@@ -123,7 +134,10 @@ impl Learner {
     }
 
     fn backlog(&mut self) -> Option<&mut Backlog> {
-        self.download.as_mut()?.backlog.as_mut()
+        match &mut self.fetched {
+            Some(fetched) => Some(&mut fetched.backlog),
+            None => self.download.as_mut()?.backlog.as_mut(),
+        }
     }
 
     /// A message of the running epoch.
@@ -197,6 +211,7 @@ impl Replica {
             parts: BTreeMap::new(),
             reports: BTreeMap::new(),
             download: None,
+            fetched: None,
             timeouts: 0,
             failures: 0,
             route: Route::default(),
@@ -222,7 +237,7 @@ impl Replica {
             }
         }
         let Phase::Learning(learner) = &mut self.phase else { return };
-        if learner.leaves_at.is_some() {
+        if learner.leaves_at.is_some() || learner.fetched.is_some() {
             return;
         }
         let timeout = learner.backed_off(if learner.is_paced { PIECE_TIMEOUT } else { UNPACED_TIMEOUT });
@@ -358,8 +373,8 @@ impl Replica {
         let Phase::Learning(learner) = &mut self.phase else { return };
         let Some(download) = learner.download.take() else { return };
         let Download { id: transfer, source, backlog, header, mut received, difference, .. } = download;
-        let (Some(operations), Some(header), Some(difference)) =
-            (backlog.and_then(Backlog::complete), header, difference)
+        let (Some(backlog), Some(header), Some(difference)) =
+            (backlog.filter(Backlog::is_complete), header, difference)
         else {
             return tracing::info!(node = %self.settings.node, "too many writes since the snapshot: fetching a newer one");
         };
@@ -374,9 +389,17 @@ impl Replica {
         };
         let request = Request { learner: self.settings.node, transfer, query: Query::Close }.encode();
         self.send_control(Message::Fetch { to: source, request });
-        match self.replace_by_index(received, difference.surplus, &goal) {
-            Ok(()) => self.join_epoch(now, header.position, operations),
-            Err(problem) => self.snapshot_does_not_apply(now, source, &problem),
+        let adoption = match self.prepare_index(received, difference.surplus, goal) {
+            Ok(adoption) => adoption,
+            Err(problem) => return self.snapshot_does_not_apply(now, source, &problem),
+        };
+        if let Phase::Learning(learner) = &mut self.phase {
+            learner.fetched = Some(Fetched { adoption, position: header.position, backlog });
+        }
+        if self.is_demoted(self.settings.node) {
+            self.request_promotion();
+        } else {
+            self.join_epoch(now);
         }
     }
 
@@ -391,10 +414,14 @@ impl Replica {
         }
     }
 
-    /// The tree is that of the epoch at `position`, and `operations` are all that followed.
-    fn join_epoch(&mut self, now: Instant, position: u64, operations: Vec<Ordered>) {
+    /// Adopts the fetched snapshot and applies the operations that followed it, if this replica has all of them.
+    pub(super) fn join_epoch(&mut self, now: Instant) {
+        let Phase::Learning(learner) = &mut self.phase else { return };
+        let Some(Fetched { adoption, position, backlog }) = learner.fetched.take() else { return };
+        let Some(operations) = backlog.complete() else { return };
         let Phase::Learning(learner) = std::mem::replace(&mut self.phase, Phase::Waiting) else { return };
         let Learner { start, parts, reports, .. } = *learner;
+        self.adopt(adoption);
         self.stats.snapshots_adopted += 1;
         self.enter_late(start, position);
         self.active().parts = parts;
