@@ -1,53 +1,99 @@
-//! Publishes this node's last HA renewal that a merge has discarded, because its guards may still follow it.
+//! Publishes this node's last HA renewal that a merge discards, because its guards may still follow it.
 //!
 //! The other nodes read it from their own status stores, so they need no daemon of this node to avoid a second instance.
 //! See `docs/internals/ha.md`, "A discarded extension".
 
-use std::time::Duration;
-
-use config_store_core::{
-    ConflictItem,
-    status::{DISCARDED_RENEWAL_KEY, VALUE_MAX},
+use std::{
+    fs, io,
+    path::PathBuf,
+    time::{Duration, Instant},
 };
+
+use bytes::Bytes;
+use config_store_core::{Checksum, Entry, Tree, status::VALUE_MAX};
+use quorate_daemon::atomic_file::AtomicWrite;
 use quorate_formats::{
     guest::lease::{self, Lease},
     ha::{
         Sid,
-        status::{self, AgentStatus},
+        status::{self, ANY_GUEST, AgentStatus, DISCARDED_RENEWAL},
     },
 };
 use quorate_types::NodeName;
-use tokio::sync::watch;
 
-use crate::{error::Error, handle::ReplicaHandle, status::Status};
+use crate::{error::Error, identity::IdentitySource, status::Status};
 
-/// The field that replaces lists of guests that are too long. guestd then assumes that any guest may run on the node.
-const ANY_GUEST: &str = "any_guest";
-/// The first delay while an announced copy is not stored.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The delay after a failed attempt to save the value.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Runs until the driver has ended. `announced` is the number of the newest conflict copy, which may not be stored yet.
-pub(crate) async fn keep_published(
+/// The publisher. It does not depend on the disk: the renewal comes from the tree in memory, and a copy in the run directory
+/// lasts as long as the guests can.
+pub(crate) struct DiscardedRenewal {
     node: NodeName,
-    replica: ReplicaHandle,
-    store: Status,
-    mut announced: watch::Receiver<Option<u64>>,
-) {
-    let mut delay = RETRY_DELAY;
-    loop {
-        let awaited = *announced.borrow_and_update();
-        // The driver reports a store that fails.
-        let read = last_renewal(node.as_str(), &replica).await.ok();
-        if let Some((_, Some(renewal))) = &read
-            && let Err(error) = store.publish(DISCARDED_RENEWAL_KEY, encode(renewal).into())
-        {
+    file: PathBuf,
+    status: Status,
+    /// The timestamp of the published renewal.
+    timestamp: u64,
+    /// The arguments of the last [`Self::record`].
+    examined: Option<(Checksum, u64)>,
+    /// A value that could not be saved, and the time of the next attempt.
+    unsaved: Option<(String, Instant)>,
+}
+
+impl DiscardedRenewal {
+    /// Publishes the renewal that a previous process has recorded.
+    pub(crate) fn restore(identities: &IdentitySource, status: Status) -> Result<Self, Error> {
+        let (node, file) = (identities.name().clone(), identities.root().run_dir().join(DISCARDED_RENEWAL));
+        let mut publisher = Self { node, file, status, timestamp: 0, examined: None, unsaved: None };
+        match fs::read_to_string(&publisher.file) {
+            Ok(value) => {
+                publisher.timestamp = status::parse::<AgentStatus>(&value).map_or(0, |it| it.timestamp);
+                publisher.publish(value.into());
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(source) => return Err(Error::ReadDiscardedRenewal { path: publisher.file, source }),
+        }
+        Ok(publisher)
+    }
+
+    /// Publishes the node's renewal if `tree` has one after the version `common`, from which on its writes will be discarded.
+    pub(crate) fn record(&mut self, tree: &Tree, common: u64) {
+        let examined = Some((tree.checksum(), common));
+        if std::mem::replace(&mut self.examined, examined) == examined {
+            return;
+        }
+        // A later merge may discard only guestd's correction of an older renewal.
+        let renewal = renewal_after(self.node.as_str(), tree, common);
+        let Some(renewal) = renewal.filter(|renewal| renewal.timestamp >= self.timestamp) else { return };
+        self.timestamp = renewal.timestamp;
+        let value = encode(&renewal);
+        self.publish(value.clone().into());
+        self.save(value);
+    }
+
+    /// When [`Self::retry`] acts.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.unsaved.as_ref().map(|(_, at)| *at)
+    }
+
+    /// Repeats a failed attempt to save the value, if it is due.
+    pub(crate) fn retry(&mut self, now: Instant) {
+        if let Some((value, _)) = self.unsaved.take_if(|(_, at)| *at <= now) {
+            self.save(value);
+        }
+    }
+
+    fn save(&mut self, value: String) {
+        self.unsaved = AtomicWrite::new().no_sync().write(&self.file, &value).err().map(|error| {
+            tracing::error!(path = %self.file.display(), %error, "cannot save the discarded HA renewal for a restart of configd");
+            (value, Instant::now() + RETRY_DELAY)
+        });
+    }
+
+    fn publish(&self, value: Bytes) {
+        if let Err(error) = self.status.publish(DISCARDED_RENEWAL, value) {
             tracing::error!(%error, "cannot publish the discarded HA renewal");
         }
-        let is_complete = read.is_some_and(|(newest, _)| newest >= awaited);
-        delay = tokio::select! {
-            changed = announced.changed() => if changed.is_ok() { RETRY_DELAY } else { return },
-            () = tokio::time::sleep(delay), if !is_complete => delay.saturating_mul(2),
-        };
     }
 }
 
@@ -62,69 +108,115 @@ fn encode(renewal: &AgentStatus) -> String {
     status::print(&summary)
 }
 
-/// The number of the newest copy, and the last renewal in all copies.
-async fn last_renewal(
-    node: &str,
-    replica: &ReplicaHandle,
-) -> Result<(Option<u64>, Option<AgentStatus>), Error> {
-    let (copies, mut renewals) = (replica.conflicts().await?, Vec::new());
-    for copy in &copies {
-        let items = replica.whole_conflict(copy.number).await?;
-        let files = items.iter().filter_map(|item| match item {
-            ConflictItem::Entry { path, entry } => Some((path.to_string(), &entry.content()[..])),
-            _ => None,
-        });
-        renewals.extend(renewal_in(node, files));
-    }
-    // A later copy may hold only guestd's correction of an older renewal.
-    Ok((copies.last().map(|copy| copy.number), renewals.into_iter().max_by_key(|renewal| renewal.timestamp)))
-}
-
-/// The node's renewal among discarded files. A guest that it has started without a guard counts as exempt.
-fn renewal_in<'a>(node: &str, files: impl Iterator<Item = (String, &'a [u8])>) -> Option<AgentStatus> {
-    let (own, mut renewal, mut leased) = (status::agent_path(node), None, Vec::new());
-    for (path, content) in files {
-        if path == own {
-            renewal = status::parse::<AgentStatus>(&String::from_utf8_lossy(content));
-        } else if let Some((lease::DIRECTORY, vmid)) = path.rsplit_once('/')
-            && Lease::parse(content).is_ok_and(|held| held.node == node)
-        {
-            leased.extend(vmid.parse::<Sid>());
-        }
-    }
-    let AgentStatus { timestamp, lifetime_ms, guarded, mut exempt, .. } = renewal?;
-    exempt.extend(leased.into_iter().filter(|sid| !guarded.contains(sid)));
+/// The node's renewal after a version. A guest that it has started since without a guard counts as exempt.
+fn renewal_after(node: &str, tree: &Tree, common: u64) -> Option<AgentStatus> {
+    let is_discarded = |entry: &&Entry| entry.head().version > common;
+    let own = tree.get(&status::agent_path(node).parse().ok()?).filter(is_discarded)?;
+    let AgentStatus { timestamp, lifetime_ms, guarded, mut exempt, .. } =
+        status::parse(&String::from_utf8_lossy(own.content()))?;
+    let directory = lease::DIRECTORY.parse().ok().and_then(|path| tree.get(&path));
+    let leased = directory
+        .into_iter()
+        .flat_map(|directory| tree.children(directory.inode()))
+        .filter(is_discarded)
+        .filter(|file| Lease::parse(file.content()).is_ok_and(|held| held.node == node))
+        .filter_map(|file| file.head().name.parse::<Sid>().ok());
+    exempt.extend(leased.filter(|sid| !guarded.contains(sid)));
     Some(AgentStatus { timestamp, lifetime_ms, guarded, exempt, ..AgentStatus::default() })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
-    use config_store_core::status::StatusStore;
+    use config_store_core::{Expect, Operation};
+    use quorate_daemon::Root;
 
     use super::*;
+    use crate::view::View;
+
+    const OWN: &str = "nodes/hp1/lrm_status";
+
+    fn tree_of(files: &[(&str, String)]) -> Tree {
+        let mut tree = Tree::new();
+        for path in ["nodes", "nodes/hp1", "priv", "priv/lease"] {
+            tree.apply(1, 0, &Operation::Mkdir { path: path.parse().unwrap() }).unwrap();
+        }
+        for (path, content) in files {
+            let write = Operation::Put {
+                path: path.parse().unwrap(),
+                expect: Expect::Any,
+                content: content.clone().into(),
+            };
+            tree.apply(1, 0, &write).unwrap();
+        }
+        tree
+    }
+
+    fn renewed(timestamp: u64) -> Tree {
+        tree_of(&[(OWN, format!(r#"{{"timestamp":{timestamp},"exempt":["vm:100"]}}"#))])
+    }
+
+    /// A new process of configd on this root.
+    fn start(root: &Root) -> Result<DiscardedRenewal, Error> {
+        fs::create_dir_all(root.run_dir()).unwrap();
+        let identities = IdentitySource::of(root.clone(), "hp1");
+        DiscardedRenewal::restore(&identities, Status::new(View::new(Tree::new()), identities.clone()))
+    }
+
+    fn published(publisher: &DiscardedRenewal) -> Option<AgentStatus> {
+        let value = publisher.status.fetch("discarded-ha-renewal", "").ok()?;
+        status::parse(&String::from_utf8_lossy(&value))
+    }
 
     #[test]
-    fn only_an_own_lease_without_a_guard_adds_an_exemption() {
+    fn only_an_own_discarded_lease_without_a_guard_adds_an_exemption() {
         let held = |node: &str| Lease { node: node.to_owned(), since: 1 }.print();
-        let files = [
+        let tree = tree_of(&[
+            ("priv/lease/104", held("hp1")),
             ("priv/lease/100", held("hp1")),
             ("priv/lease/102", held("hp1")),
             ("priv/lease/103", held("hp2")),
-            (
-                "nodes/hp1/lrm_status",
-                r#"{"timestamp":9,"guarded":["vm:100"],"exempt":["vm:101"]}"#.to_owned(),
-            ),
-        ];
-        let of =
-            |node| renewal_in(node, files.iter().map(|(path, text)| ((*path).to_owned(), text.as_bytes())));
-        let renewal = of("hp1").unwrap();
+            (OWN, r#"{"timestamp":9,"guarded":["vm:100"],"exempt":["vm:101"]}"#.to_owned()),
+        ]);
+        let common = tree.version() - 4;
+        let renewal = renewal_after("hp1", &tree, common).unwrap();
         assert_eq!(
             (renewal.timestamp, renewal.exempt),
             (9, ["101", "102"].map(|it| it.parse().unwrap()).into())
         );
-        assert_eq!(of("hp2"), None);
+        assert_eq!(renewal_after("hp2", &tree, common), None);
+        assert_eq!(renewal_after("hp1", &tree, tree.version()), None);
+    }
+
+    #[test]
+    fn the_latest_renewal_is_published_again_after_a_restart_without_any_store() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let mut first = start(&root).unwrap();
+        assert_eq!(published(&first), None);
+        first.record(&renewed(9), 1);
+        let renewal = published(&first).unwrap();
+        assert_eq!((renewal.timestamp, renewal.exempt.len()), (9, 1));
+
+        let mut second = start(&root).unwrap();
+        second.record(&renewed(7), 1);
+        assert_eq!(published(&second), Some(renewal));
+        second.record(&renewed(11), 1);
+        assert_eq!(published(&start(&root).unwrap()).unwrap().timestamp, 11);
+    }
+
+    #[test]
+    fn a_failed_save_is_retried_and_an_unreadable_file_prevents_the_start() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let mut publisher = start(&root).unwrap();
+        fs::create_dir(&publisher.file).unwrap();
+        publisher.record(&renewed(9), 1);
+        assert_eq!(published(&publisher).unwrap().timestamp, 9);
+        assert!(matches!(start(&root), Err(Error::ReadDiscardedRenewal { .. })));
+
+        fs::remove_dir(&publisher.file).unwrap();
+        publisher.retry(publisher.deadline().unwrap());
+        assert_eq!((published(&start(&root).unwrap()).unwrap().timestamp, publisher.deadline()), (9, None));
     }
 
     #[test]
@@ -136,14 +228,14 @@ mod tests {
                 .collect(),
             ..AgentStatus::default()
         };
-        let published = |renewal: &AgentStatus| {
-            let mut store = StatusStore::new("hp1", 1);
-            store.publish(Instant::now(), DISCARDED_RENEWAL_KEY, encode(renewal).into()).unwrap();
-            let value = store.value(None, "discarded-ha-renewal").unwrap();
-            status::parse::<AgentStatus>(&String::from_utf8_lossy(value)).unwrap()
+        let recorded = |renewal: &AgentStatus| {
+            let directory = tempfile::tempdir().unwrap();
+            let mut publisher = start(&Root::new(directory.path())).unwrap();
+            publisher.record(&tree_of(&[(OWN, status::print(renewal))]), 1);
+            published(&publisher).unwrap()
         };
-        assert_eq!(published(&renewal(2700)), renewal(2700));
+        assert_eq!(recorded(&renewal(2700)), renewal(2700));
         let summary = status::parse::<AgentStatus>(r#"{"timestamp":9,"any_guest":true}"#).unwrap();
-        assert_eq!(published(&renewal(2800)), summary);
+        assert_eq!(recorded(&renewal(2800)), summary);
     }
 }

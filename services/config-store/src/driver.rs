@@ -27,6 +27,7 @@ use crate::{
     archive::{self, ArchiveReason},
     conf_guard::{self, COROSYNC_CONF},
     convert,
+    discarded_renewal::DiscardedRenewal,
     error::Error,
     group::{GroupInput, Outgoing},
     group_events,
@@ -72,8 +73,7 @@ pub(crate) struct Parts {
     pub(crate) wants_group: watch::Sender<bool>,
     /// Publishes the config store's corosync.conf.
     pub(crate) conf: watch::Sender<Option<OfferedConf>>,
-    /// Announces the number of each new conflict copy.
-    pub(crate) newest_conflict: watch::Sender<Option<u64>>,
+    pub(crate) discarded_renewal: DiscardedRenewal,
     pub(crate) health: Health,
     pub(crate) metrics: StoreMetrics,
     pub(crate) shutdown: CancellationToken,
@@ -197,7 +197,11 @@ impl Driver {
     }
 
     async fn wait(&mut self) -> Event {
-        let deadline = [self.replica.next_deadline(), self.store_retry].into_iter().flatten().min();
+        let deadline =
+            [self.replica.next_deadline(), self.store_retry, self.parts.discarded_renewal.deadline()]
+                .into_iter()
+                .flatten()
+                .min();
         tokio::select! {
             biased;
             () = self.parts.shutdown.cancelled() => Event::Stop,
@@ -425,6 +429,7 @@ impl Driver {
     }
 
     async fn deadline(&mut self) {
+        self.parts.discarded_renewal.retry(Instant::now());
         if self.store_retry.is_some_and(|retry| retry <= Instant::now()) {
             self.store_retry = None;
             if let Err(error) = self.restart().await {
@@ -534,6 +539,9 @@ impl Driver {
 
     /// Executes all pending outputs of the replica.
     async fn drain(&mut self) {
+        if let Some(common) = self.replica.discards_after() {
+            self.parts.discarded_renewal.record(self.replica.tree(), common);
+        }
         while let Some(output) = self.replica.poll_output() {
             match output {
                 Output::Multicast(message) => self.multicasts.push(message),
@@ -596,7 +604,6 @@ impl Driver {
                 Output::ConflictKept { header, paths } => {
                     self.exposes_discarded_writes |= self.parts.view.tree().version() > header.common;
                     self.conflict_entries += paths.len() as u64;
-                    self.parts.newest_conflict.send_replace(Some(header.number));
                     tracing::warn!(
                         entries = paths.len(),
                         first = paths.first().map(ToString::to_string),

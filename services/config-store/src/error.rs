@@ -24,6 +24,15 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
+    /// The saved copy of a discarded HA renewal cannot be read.
+    #[error("cannot read {path}; remove it once this node runs no HA guest")]
+    ReadDiscardedRenewal {
+        /// The file.
+        path: PathBuf,
+        /// The I/O error.
+        #[source]
+        source: io::Error,
+    },
     /// corosync.conf is not valid.
     #[error("{path} is invalid")]
     Conf {
@@ -174,7 +183,7 @@ impl Error {
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self {
-            Self::Store(_) | Self::Thread(_) => Reason::StoreFailed,
+            Self::Store(_) | Self::Thread(_) | Self::ReadDiscardedRenewal { .. } => Reason::StoreFailed,
             Self::ReadConf { .. } | Self::Conf { .. } => Reason::ConfigInvalid,
             Self::ConfRejected(_) | Self::ConfNotRunnable(_) => Reason::ConfigurationInvalid,
             Self::StoreDirectory { .. } => Reason::TreeNotSetAside,
@@ -200,7 +209,10 @@ impl Error {
 
     fn code(&self) -> Code {
         match self {
-            Self::Store(_) | Self::Thread(_) | Self::StoreDirectory { .. } => Code::Internal,
+            Self::Store(_)
+            | Self::Thread(_)
+            | Self::StoreDirectory { .. }
+            | Self::ReadDiscardedRenewal { .. } => Code::Internal,
             Self::ReadConf { .. } | Self::Conf { .. } | Self::ConfRejected(_) | Self::ConfNotRunnable(_) => {
                 Code::FailedPrecondition
             }

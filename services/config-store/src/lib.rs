@@ -186,7 +186,6 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let (conf, conf_changes) = watch::channel(None);
     let rejoin = Arc::new(Notify::new());
     let (wants_group, is_wanted) = watch::channel(true);
-    let (newest_conflict, conflicts) = watch::channel(None);
     let store_path = daemon.state_dir().join("tree");
     let was_lost = lost_conf::restore(&identities, &store_path, &status);
     // The write path shuts down only after the mount has flushed its pending writes.
@@ -202,7 +201,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         rejoin: Arc::clone(&rejoin),
         wants_group,
         conf,
-        newest_conflict,
+        discarded_renewal: discarded_renewal::DiscardedRenewal::restore(&identities, status.clone())?,
         health: health.clone(),
         metrics: StoreMetrics::register(&daemon.metrics),
         shutdown: flushed.clone(),
@@ -243,12 +242,6 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         tasks.spawn("status-group", join(group::STATUS_GROUP, status_inputs, status_rejoin, always));
         let votes = daemon_channel(&daemon.root, "quorumd");
         tasks.spawn("votes", quorum::keep_watching(votes.clone(), quorum_inputs, flushed.clone()));
-        tokio::spawn(discarded_renewal::keep_published(
-            daemon.node.name.clone(),
-            replica,
-            status.clone(),
-            conflicts,
-        ));
         if was_lost {
             // Both daemons started without corosync.conf.
             let readers = Readers { membership: membership.clone(), quorum: votes.clone() };
