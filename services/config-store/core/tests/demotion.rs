@@ -235,7 +235,6 @@ fn a_promoted_node_whose_disk_hangs_leaves_the_group() {
     for rule in [qdevice as Rule, two_node, tie_breaker, overridden] {
         let mut ring = SlowRing::new(rule, true);
         ring.until_promotion_is_requested();
-        ring.world.store(node(2));
         ring.world.machines.get_mut(&node(2)).unwrap().disk_hangs = true;
         ring.run_until("a withdrawal", |world| !world.replica(node(2)).wants_group());
         ring.world.follow_wants_group();

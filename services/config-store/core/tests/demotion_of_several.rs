@@ -293,6 +293,34 @@ fn a_round_does_not_leave_out_a_late_node_for_a_far_behind_one() {
 }
 
 #[test]
+fn a_member_that_never_sends_its_state_is_left_out_in_the_end() {
+    let mut ring = return_up_to(after_failures(qdevice, 4, 2), 4);
+    ring.world.machines.get_mut(&node(4)).unwrap().stopped = true;
+    ring.run_until("node 3 in sync", |world| world.replica(node(3)).state() == State::Synced);
+}
+
+#[test]
+fn a_far_behind_node_of_an_older_release_catches_up_under_an_override() {
+    let mut world = after_failures(overridden, 5, 2);
+    world.machines.get_mut(&node(3)).unwrap().level = Level::new(2);
+    let mut ring = return_up_to(world, 3);
+    let before = ring.world.replica(node(1)).epoch();
+    ring.run_until("a learner", |world| world.replica(node(3)).catch_up_progress().is_some());
+    // That release would expect no other epoch.
+    assert!(ring.world.replica(node(1)).epoch().round == before.round + 1);
+}
+
+#[test]
+fn a_learner_whose_disk_hangs_is_not_promoted() {
+    let mut ring = return_up_to(after_failures(overridden, 3, 1), 3);
+    [2, 3].into_iter().for_each(|id| ring.world.machines.get_mut(&node(id)).unwrap().disk_hangs = true);
+    (0..150).for_each(|_| ring.tick());
+    write(&mut ring.world, 1, "during-the-hang");
+    [2, 3].into_iter().for_each(|id| ring.world.machines.get_mut(&node(id)).unwrap().disk_hangs = false);
+    ring.assert_nothing_lost();
+}
+
+#[test]
 fn nodes_that_return_one_after_another_do_not_add_up_their_pauses() {
     let mut world = after_failures(overridden, 8, 1);
     write_files(&mut world, FILES, 2);
@@ -301,7 +329,7 @@ fn nodes_that_return_one_after_another_do_not_add_up_their_pauses() {
     let (mut ring, mut read_only) = (SlowRing::of(world), 0);
     for id in 2..=8 {
         ring.world.start_process(node(id));
-        for _ in 0..12 {
+        for _ in 0..9 {
             ring.tick();
             read_only = if ring.world.replica(node(1)).state() == State::Synced { 0 } else { read_only + 1 };
             assert!(read_only < 33, "node {id}");

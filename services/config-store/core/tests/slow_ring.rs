@@ -134,6 +134,7 @@ impl SlowRing {
         let end = self.ticks + 900;
         loop {
             self.advance();
+            while self.world.store(node(2)) {}
             if self.world.machines[&node(2)].outgoing.iter().any(is_request) {
                 return;
             }

@@ -49,7 +49,9 @@ impl Group {
     /// The epoch that a round with these states begins. The demoted replicas can enter it too.
     pub(super) fn next_epoch(&self, states: &BTreeMap<NodeId, MemberState>) -> Epoch {
         let next = sync::next_epoch(self.ring, states).max(Epoch::after(self.demotions.skipped, self.ring));
-        Epoch { round: next.round.saturating_add(skipped_rounds(states)), ..next }
+        // A narrowed round has its own quorum, and an older release may be observing it.
+        let skipped = if states.len() == self.members.len() { skipped_rounds(states) } else { 0 };
+        Epoch { round: next.round.saturating_add(skipped), ..next }
     }
 }
 
@@ -73,16 +75,22 @@ impl Replica {
     /// The current round, if this replica's demotion would let the others write.
     fn blocked_round(&self) -> Option<&Update> {
         let Phase::Update(update) = &self.phase else { return None };
-        let survivors = update.window.as_ref()?.survivors.as_ref()?;
+        let (me, window) = (self.settings.node, update.window.as_ref()?);
+        let survivors = window.survivors.as_ref()?;
+        // The survivors may promise where its last acknowledgement is delivered.
+        let is_finishing = update.done || (update.adoption.is_some() && window.is_pending(me));
         // With a QDevice, a witness has missed no epoch. Under `two_node`, it may have lost a split.
         let has_missed_nothing = self.device.is_some() && self.has_kept_vote();
-        (self.may_demote && !update.done && !has_missed_nothing && !survivors.contains(&self.settings.node))
+        (self.may_demote && !is_finishing && !has_missed_nothing && !survivors.contains(&me))
             .then_some(update)
     }
 
     /// When [`Self::demote_if_overdue`] acts.
     pub(super) fn demotion_deadline(&self) -> Option<Instant> {
-        self.blocked_round().and(self.behind_since).map(|since| since + self.settings.transfer_wait)
+        let started = self.blocked_round()?.timer.started;
+        // Without a view, only the others' silence shows that they could continue.
+        let since = self.behind_since.filter(|_| self.has_quorate_view()).unwrap_or(started);
+        Some(since + self.settings.transfer_wait)
     }
 
     pub(super) fn demote_if_overdue(&mut self, now: Instant) {

@@ -207,6 +207,8 @@ pub struct Replica {
     rounds: u64,
     /// Doublings of `update_timeout` since all members last began an epoch.
     update_doublings: u32,
+    /// The exchanges that this replica has restarted since the last epoch or group change.
+    exchange_timeouts: u32,
     delivery: round::DeliveryTime,
     start_at: Option<Instant>,
     /// A round since the last group change had this replica as a participant.
@@ -299,6 +301,7 @@ impl Replica {
             quorate_view: None,
             rounds: 0,
             update_doublings: 0,
+            exchange_timeouts: 0,
             delivery: round::DeliveryTime::default(),
             start_at: None,
             was_invited: false,

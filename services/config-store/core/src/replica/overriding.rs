@@ -48,13 +48,23 @@ impl Replica {
         true
     }
 
-    /// These replicas may now store a part of the group's history. If they could continue it in a majority without the group,
-    /// that would undo the group's later writes, so it no longer writes without them.
+    /// Whether the other nodes may be a majority that could continue a part of these nodes' history. Rule 8 would prevent that.
+    pub(super) fn may_be_outvoted<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
+        self.group_view.as_ref().is_some_and(|view| {
+            let device = view.device.as_ref().map_or(0, |device| device.votes);
+            let all = view.votes.values().sum::<u32>().max(view.expected_votes.saturating_sub(device));
+            // The votes of absent nodes are unknown.
+            view.changing_rule.is_none()
+                && (!view.absent.is_empty() || view.votes_of(nodes) < all.div_ceil(2))
+        })
+    }
+
+    /// These replicas may now store a part of the group's history. A majority that continued it would undo the group's later
+    /// writes, so a minority no longer writes without them.
     pub(super) fn share_override(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        let (Some(group), Some(view)) = (&mut self.overriding_group, &self.group_view) else { return };
-        let configured = view.votes.values().sum::<u32>() as usize + view.absent.len();
-        // Rule 8 prevents that by itself.
-        if view.changing_rule.is_none() && (view.votes_of(group.iter()) as usize) < configured.div_ceil(2) {
+        if self.may_be_outvoted(self.overriding_group.iter().flatten())
+            && let Some(group) = &mut self.overriding_group
+        {
             group.extend(nodes);
             group.sort_unstable();
             group.dedup();

@@ -81,12 +81,17 @@ impl Replica {
         reports.any(|report| report.has_kept_vote) || self.may_have_continued(&states).is_empty()
     }
 
-    /// The states of a round, with the electorate that its ready participants have promised since.
+    /// The states of a round, with the effects of the promises that its ready participants have made since.
     pub(super) fn states_with_promises(&self, update: &Update) -> BTreeMap<NodeId, MemberState> {
         let electorate = update.electorate.clone().or_else(|| self.device_electorate());
         let mut states = update.states.clone();
         for (_, state) in states.iter_mut().filter(|(node, _)| update.ready.contains(node)) {
             state.electorates.0.extend(electorate.clone().map(|it| (update.epoch, it)));
+        }
+        // A minority that has promised needs all participants.
+        let overriding = overriding_nodes(&states);
+        if !overriding.is_disjoint(&update.ready) && self.may_be_outvoted(&overriding) {
+            states.values_mut().flat_map(|state| &mut state.report).for_each(|it| it.is_overriding = false);
         }
         states
     }

@@ -85,6 +85,7 @@ impl Replica {
         self.delivery = DeliveryTime::default();
         self.group = Some(Group { ring, members, demotions, round: None, settled: true });
         self.may_extend_override = true;
+        self.exchange_timeouts = 0;
         self.levels.confirmed.clear();
         self.wiped_nodes.clear();
         self.awaited_nodes.clear();
@@ -183,6 +184,8 @@ impl Replica {
     }
 
     fn start_round(&mut self) {
+        self.exchange_timeouts =
+            self.exchange_timeouts.saturating_add(matches!(self.phase, Phase::Exchange(_)).into());
         let participants = self.responding_members().unwrap_or_else(|| self.members().to_vec());
         self.start_round_of(participants);
     }

@@ -25,6 +25,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 pub(super) const ROUND_TRANSFER_MAX: usize = 64 * 1024;
 /// After this many rounds have stalled, a far-behind member is no longer left out: it may be able to replace a hung one.
 const STALLS_MAX: u32 = 2;
+/// A member that stays silent for this many exchanges is not hung, or it would have been dropped. It may never respond.
+const EXCHANGE_TIMEOUTS_MAX: u32 = 3;
 /// About the size of a log record, or of an entry without its content.
 const ITEM_BYTES: usize = 128;
 
@@ -103,7 +105,8 @@ impl Replica {
         let is_current = states
             .get(&self.settings.node)
             .is_some_and(|own| sync::catch_up(target, own) == CatchUp::Nothing);
-        self.survivors(target, states).is_some()
+        self.exchange_timeouts < EXCHANGE_TIMEOUTS_MAX
+            && self.survivors(target, states).is_some()
             && !(is_current && self.suffice(states, &self.near_nodes(target, states)))
     }
 

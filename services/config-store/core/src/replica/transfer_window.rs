@@ -30,6 +30,11 @@ pub(super) struct TransferWindow {
 }
 
 impl TransferWindow {
+    /// Whether this loser's last acknowledgement has not been delivered yet.
+    pub(super) fn is_pending(&self, node: NodeId) -> bool {
+        self.pending.contains_key(&node)
+    }
+
     /// The size of the next piece, if one may be sent. About as much may be in flight as the slowest loser has received.
     pub(super) fn room(&self) -> Option<usize> {
         let received = self.pending.values().copied().min().unwrap_or(self.sent);
@@ -62,6 +67,10 @@ impl Replica {
         })
     }
 
+    pub(super) fn has_quorate_view(&self) -> bool {
+        self.view_of_ring().is_some_and(|view| view.quorate)
+    }
+
     /// Decides whether a demotion would still help, after a message of the round or a new quorum view.
     pub(super) fn review_transfer(&mut self) {
         let Phase::Update(update) = &self.phase else { return };
@@ -69,15 +78,18 @@ impl Replica {
         let mut caught_up = update.participants.clone();
         caught_up.retain(|node| !window.pending.contains_key(node));
         let is_blocked = !window.pending.is_empty() && !self.suffice(&update.states, &caught_up);
-        let survivors = is_blocked.then(|| match self.view_of_ring() {
-            Some(_) => self.survivors(&update.target, &self.states_with_promises(update)),
+        let survivors = if !is_blocked {
+            None
+        } else if self.has_quorate_view() {
+            self.survivors(&update.target, &self.states_with_promises(update))
+        } else {
             // The others would not defer their promise if they could not continue.
-            None => update.ready.is_empty().then(|| nodes_of_epoch(&update.target, &update.states)),
-        });
+            update.ready.is_empty().then(|| nodes_of_epoch(&update.target, &update.states))
+        };
         if let Phase::Update(update) = &mut self.phase
             && let Some(window) = &mut update.window
         {
-            window.survivors = survivors.flatten();
+            window.survivors = survivors;
             window.defers_promise &= window.survivors.is_some() && update.ready.is_empty();
         }
     }
@@ -96,13 +108,11 @@ impl Replica {
     /// survivors know that it may have their history.
     pub(super) fn acknowledge_piece(&mut self, length: usize) {
         let Phase::Update(update) = &mut self.phase else { return };
-        let Some(window) = update.window.as_mut().filter(|it| it.pending.contains_key(&self.settings.node))
-        else {
+        let Some(window) = update.window.as_mut().filter(|it| it.is_pending(self.settings.node)) else {
             return;
         };
         window.delivered += length as u64;
-        let (round, bytes, is_complete) =
-            (update.round, window.delivered, update.done || update.adoption.is_some());
+        let (round, bytes, is_complete) = (update.round, window.delivered, update.adoption.is_some());
         self.send_control(Message::Received { round, bytes, is_complete });
     }
 

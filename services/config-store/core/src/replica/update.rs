@@ -133,7 +133,8 @@ impl Replica {
     pub(super) fn promise_if_due(&mut self) {
         self.review_transfer();
         let Phase::Update(update) = &mut self.phase else { return };
-        if update.done || update.window.as_ref().is_some_and(|window| window.defers_promise) {
+        let waits = |window: &TransferWindow| window.defers_promise || window.is_pending(self.settings.node);
+        if update.done || update.window.as_ref().is_some_and(waits) {
             return;
         }
         match update.adoption.take() {
@@ -401,6 +402,7 @@ impl Replica {
         }));
         self.start_at = None;
         self.behind_since = None;
+        self.exchange_timeouts = 0;
         self.delivery = DeliveryTime::default();
         (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);
         self.epoch_members =

@@ -94,6 +94,7 @@ struct Fetched {
     /// Its position in the epoch.
     position: u64,
     backlog: Backlog,
+    is_promotion_requested: bool,
 }
 
 impl Learner {
@@ -237,7 +238,14 @@ impl Replica {
             }
         }
         let Phase::Learning(learner) = &mut self.phase else { return };
-        if learner.leaves_at.is_some() || learner.fetched.is_some() {
+        if let Some(fetched) = &mut learner.fetched {
+            // The others would wait for a slow disk after the promotion.
+            if self.in_flight.is_none() && !std::mem::replace(&mut fetched.is_promotion_requested, true) {
+                self.request_promotion();
+            }
+            return;
+        }
+        if learner.leaves_at.is_some() {
             return;
         }
         let timeout = learner.backed_off(if learner.is_paced { PIECE_TIMEOUT } else { UNPACED_TIMEOUT });
@@ -394,11 +402,10 @@ impl Replica {
             Err(problem) => return self.snapshot_does_not_apply(now, source, &problem),
         };
         if let Phase::Learning(learner) = &mut self.phase {
-            learner.fetched = Some(Fetched { adoption, position: header.position, backlog });
+            learner.fetched =
+                Some(Fetched { adoption, position: header.position, backlog, is_promotion_requested: false });
         }
-        if self.is_demoted(self.settings.node) {
-            self.request_promotion();
-        } else {
+        if !self.is_demoted(self.settings.node) {
             self.join_epoch(now);
         }
     }
@@ -417,7 +424,7 @@ impl Replica {
     /// Adopts the fetched snapshot and applies the operations that followed it, if this replica has all of them.
     pub(super) fn join_epoch(&mut self, now: Instant) {
         let Phase::Learning(learner) = &mut self.phase else { return };
-        let Some(Fetched { adoption, position, backlog }) = learner.fetched.take() else { return };
+        let Some(Fetched { adoption, position, backlog, .. }) = learner.fetched.take() else { return };
         let Some(operations) = backlog.complete() else { return };
         let Phase::Learning(learner) = std::mem::replace(&mut self.phase, Phase::Waiting) else { return };
         let Learner { start, parts, reports, .. } = *learner;
