@@ -36,7 +36,6 @@ use super::{
     files::Location,
     flush::fail,
     inodes::{Key, ROOT_INO},
-    retries::Retries,
     shared::{Shared, Table},
 };
 use crate::view::Notice;
@@ -213,7 +212,7 @@ fn jobs_of(table: &mut Table, tree: &Tree, touch: &Touch, jobs: &mut Vec<Job>) {
             file.refresh(tree);
         }
         if let Some(entry) = tree.entry(touch.inode) {
-            table.retries.changed(ino, entry.content(), entry.head().mtime);
+            table.retries.changed(ino, entry);
         }
     }
     if touch.before == touch.after {
@@ -313,8 +312,8 @@ fn everything(shared: &Shared) -> Vec<Job> {
             orphan(&mut table, ino);
         }
     }
-    // Files kept from the old tree must not reappear under numbers of the new one.
-    table.retries = Retries::default();
+    let Table { retries, inodes, .. } = &mut *table;
+    retries.reset(&tree, inodes);
     let mut names: HashSet<Key> = table.inodes.names().cloned().collect();
     table.inodes.renew(&kept);
     let numbers: Vec<u64> = table.inodes.all().chain([ROOT_INO]).collect();
@@ -500,16 +499,40 @@ mod tests {
         assert_eq!(world.table.files.failure(handle), Some(FsError::Removed.errno()));
     }
 
-    #[test]
-    fn a_file_kept_for_a_retry_is_updated() {
-        let mut world = World::new();
+    /// Thread 7 has received `ESTALE`, and has then looked up the file `a`. Returns its number.
+    fn keep_for_a_retry(world: &mut World) -> u64 {
         let (inode, _) = world.put("a", "1");
         let ino = world.look_up(inode, "a");
         assert!(world.table.retries.gone(7, ino + 1).is_err());
         let stat = Stat { ino, kind: fuser::FileType::RegularFile, perm: 0, size: 1, mtime: 1, linked: true };
-        world.table.retries.found(7, stat, &bytes::Bytes::from_static(b"1"));
+        world.table.retries.found(7, stat, &world.tree, world.tree.entry(inode).expect("it exists"));
+        ino
+    }
+
+    #[test]
+    fn a_file_kept_for_a_retry_is_updated() {
+        let mut world = World::new();
+        let ino = keep_for_a_retry(&mut world);
         world.put("a", "newer");
         let (stat, content) = world.table.retries.gone(7, ino).expect("kept");
         assert_eq!((stat.size, content), (5, bytes::Bytes::from_static(b"newer")));
+    }
+
+    #[test]
+    fn a_retry_survives_missed_changes_but_not_the_reuse_of_its_number() {
+        let mut world = World::new();
+        let ino = keep_for_a_retry(&mut world);
+        let (mut replaced, mut other) = (world.tree.clone(), World::new());
+        let path = || "a".parse().expect("a path");
+        replaced.apply(1, 1, &Operation::Delete { path: path(), expect: Expect::Any }).expect("allowed");
+        let put = Operation::Put { path: path(), expect: Expect::Any, content: "newer".into() };
+        replaced.apply(1, 1, &put).expect("allowed");
+        world.table.retries.reset(&replaced, &world.table.inodes);
+        assert_eq!(world.table.retries.gone(7, ino).expect("kept").1, "newer");
+
+        other.put("b", "has the number");
+        other.put("a", "unrelated");
+        world.table.retries.reset(&other.tree, &world.table.inodes);
+        assert!(world.table.retries.gone(7, ino).is_err());
     }
 }

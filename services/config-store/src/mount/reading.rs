@@ -47,7 +47,7 @@ impl Shared {
         let Some(ino) = table.resolve(&tree, &key) else { return Ok(None) };
         let attrs = self.stat(&mut table, &tree, ino)?;
         if let Some(entry) = tree.child(key.0, &key.1).filter(|entry| !entry.is_directory()) {
-            table.retries.found(pid, attrs.0, entry.content());
+            table.retries.found(pid, attrs.0, &tree, entry);
         }
         self.record_lookup(&mut table, &tree, ino, key);
         Ok(Some(attrs))
