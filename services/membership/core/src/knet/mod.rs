@@ -14,7 +14,7 @@
 //!
 //! - `packet.rs`, `crypto.rs`, `slots.rs`: knet's packets, its encryption, and key rotation
 //! - `aead.rs`, `session.rs`, `replay.rs`: AES-256-GCM between Quorate nodes, its negotiation and replay protection
-//! - `window.rs`, `fragments.rs`: duplicate detection and reassembly
+//! - `window.rs`, `fragments.rs`, `repeat.rs`: duplicate detection, reassembly, and repetition in slices
 //! - `link.rs`, `mtu.rs`: link state and path MTU discovery
 //! - `host.rs`, `routes.rs`: link selection
 //! - `reconfigure.rs`: configuration changes
@@ -50,6 +50,7 @@ mod mtu;
 pub mod packet;
 mod receive;
 mod reconfigure;
+mod repeat;
 mod replay;
 mod routes;
 mod send;
@@ -75,6 +76,7 @@ pub use self::{
 use self::{
     host::Host,
     link::Link,
+    repeat::Repeat,
     routes::Routes,
     session::{Outbound, PingClock},
     slots::Slots,
@@ -92,6 +94,7 @@ pub struct Links {
     clock: PingClock,
     /// The number of the last data packet; 0 before the first.
     seq: u16,
+    repeat: Option<Repeat>,
     /// The fragment size.
     data_mtu: usize,
     outputs: VecDeque<Output>,
@@ -123,6 +126,7 @@ impl Links {
             hosts: BTreeMap::new(),
             routes: Routes::default(),
             seq: 0,
+            repeat: None,
             data_mtu: 1,
             outputs: VecDeque::new(),
             stats: Stats::default(),

@@ -1,6 +1,6 @@
 //! The send path: ring packets, pings, pongs and path MTU probes.
 
-use std::time::Instant;
+use std::{ops::Range, time::Instant};
 
 use bytes::Bytes;
 use quorate_types::NodeId;
@@ -11,6 +11,7 @@ use super::{
     io::{Output, Recipients},
     mtu::packet_max,
     packet::{Body, DataHeader, Packet, Ping, Pmtud, data_head},
+    repeat::Repeat,
     session::requests_offer,
     stats::{Direction, Drop},
     window::next_seq,
@@ -43,10 +44,10 @@ impl Links {
         head[TOTEM_TARGET..].copy_from_slice(&target.to_le_bytes());
         let size = self.data_mtu;
         let fragments = count(packet.len(), size).ok_or(Drop::TooLong)?;
-        self.seq = next_seq(self.seq);
+        let (seq, slice) = self.number(to, packet, fragments);
         self.stats.sent += 1;
         let header = |number| DataHeader {
-            seq: self.seq,
+            seq,
             compression: 0,
             to_all: u8::from(to == Destination::All),
             fragments,
@@ -55,7 +56,8 @@ impl Links {
         };
         let heads: Vec<_> =
             (1..=fragments).map(|number| data_head(self.config.me, &header(number))).collect();
-        let pieces = heads.iter().zip(packet.chunks(size)).enumerate().map(|(index, (knet, piece))| {
+        let pieces = heads.iter().zip(packet.chunks(size)).enumerate().take(slice.end).skip(slice.start);
+        let pieces = pieces.map(|(index, (knet, piece))| {
             // The first fragment carries the ring header, with the target filled in.
             let (totem, rest) =
                 if index == 0 { (&head[..], &piece[TOTEM_HEADER..]) } else { (&[][..], piece) };
@@ -70,7 +72,7 @@ impl Links {
             let (datagrams, segment) = (sealed.0.clone(), sealed.1);
             for &node in &route.nodes {
                 self.count_tx(node, route.link, |tx| {
-                    tx.data.packets += u64::from(fragments);
+                    tx.data.packets += slice.len() as u64;
                     tx.data.bytes += datagrams.len() as u64;
                 });
             }
@@ -84,10 +86,23 @@ impl Links {
         if aead.is_none() {
             self.session.skip_counter();
         }
-        if self.seq.is_multiple_of(FORCED_PING_EVERY) {
+        if seq == self.seq && seq.is_multiple_of(FORCED_PING_EVERY) {
             self.ping_all(now);
         }
         Ok(())
+    }
+
+    /// The sequence number of a packet, and the indexes of the fragments to send.
+    fn number(&mut self, to: Destination, packet: &Bytes, fragments: u8) -> (u16, Range<usize>) {
+        let (size, node) = (self.data_mtu, if let Destination::Node(node) = to { Some(node) } else { None });
+        if let Some(slice) = node.and_then(|node| self.repeat.as_mut()?.next_slice(node, packet, size)) {
+            return slice;
+        }
+        self.seq = next_seq(self.seq);
+        if let Some(repeat) = node.and_then(|node| Repeat::new(node, packet, size, self.seq)) {
+            self.repeat = Some(repeat);
+        }
+        (self.seq, 0..fragments.into())
     }
 
     fn ping_all(&mut self, now: Instant) {

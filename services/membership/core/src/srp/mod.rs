@@ -49,6 +49,7 @@ mod pace;
 mod params;
 mod recovery;
 mod reserve;
+mod retransmit;
 mod stats;
 mod timer;
 mod token;

@@ -56,6 +56,8 @@ pub(super) struct Stored {
 struct Slot {
     message: Option<Stored>,
     misses: u32,
+    /// How often this node has broadcast it on request.
+    retransmissions: u32,
 }
 
 /// The messages of one ring in order: what is here, what is missing, what was delivered.
@@ -105,6 +107,16 @@ impl Order {
     /// The message with this sequence number, if it is here.
     pub(super) fn get(&self, seq: u32) -> Option<&Stored> {
         self.slots.get(self.index(seq)?)?.message.as_ref()
+    }
+
+    pub(super) fn retransmissions(&self, seq: u32) -> u32 {
+        self.index(seq).and_then(|index| self.slots.get(index)).map_or(0, |slot| slot.retransmissions)
+    }
+
+    pub(super) fn count_retransmission(&mut self, seq: u32) {
+        if let Some(slot) = self.index(seq).and_then(|index| self.slots.get_mut(index)) {
+            slot.retransmissions = slot.retransmissions.saturating_add(1);
+        }
     }
 
     /// Stores a message and moves the aru over what is contiguous.

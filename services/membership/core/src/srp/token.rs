@@ -32,6 +32,8 @@ pub(super) struct Rotation {
     /// Idle visits on which the token showed no missing message on any member.
     quiet_visits: u32,
     aru_unchanged: u32,
+    /// Visits with a request for a packet that is no longer broadcast (`retransmit.rs`).
+    pub(super) repair_visits: u32,
     /// The token may be held: a member with a message to send must cancel the hold.
     pub(super) token_held: bool,
     pub(super) demand: Demand,
@@ -67,6 +69,7 @@ impl Rotation {
             idle_visits: 0,
             quiet_visits: 0,
             aru_unchanged: 0,
+            repair_visits: 0,
             token_held: false,
             demand: Demand::default(),
             extensions: Extensions::default(),
@@ -256,22 +259,6 @@ impl Ring {
             keep = false;
         }
         keep
-    }
-
-    fn serve_requests(&mut self, token: &mut OrfToken, allowed: u32) -> u32 {
-        let mut count = 0;
-        let (order, outputs, ring_id) = (&self.order, &mut self.outputs, self.ring_id);
-        token.rtr.retain(|item| {
-            if count >= allowed || item.ring_id != ring_id {
-                return true;
-            }
-            let Some(stored) = order.get(item.seq) else { return true };
-            outputs.push_back(Output::Send { to: Destination::All, packet: stored.raw.clone() });
-            count += 1;
-            false
-        });
-        self.stats.mcast_retx += u64::from(count);
-        count
     }
 
     pub(super) fn backlog(&self) -> u32 {

@@ -217,3 +217,42 @@ fn crypto_is_switched_on_and_off_under_traffic() {
     change(crypto(1), &hash_only);
     change(hash_only, &crypto(1));
 }
+
+/// Returns the attempts that a packet of 64 KiB needs, if only the datagrams of each attempt that `passes` arrive.
+fn attempts(crypto: CryptoConfig, mut passes: impl FnMut(usize) -> bool) -> usize {
+    let mut network = Network::new(Template { crypto, ..Template::default() });
+    network.settle();
+    let large = packet(65_000, 1);
+    for attempt in 1..100 {
+        let links = network.nodes.get_mut(&1).unwrap();
+        links.handle_input(network.now, Input::Send { to: Destination::Node(id(2)), packet: large.clone() });
+        let Some(Output::Send { datagrams, segment, .. }) = links.poll_output() else {
+            panic!("no datagrams")
+        };
+        for (_, datagram) in datagrams.chunks(segment).enumerate().filter(|(index, _)| passes(*index)) {
+            let datagram = Bytes::copy_from_slice(datagram);
+            network.input(2, Input::Datagram { link: 0, from: address(1, 0), datagram });
+        }
+        // A token follows each attempt.
+        network.send(1, Destination::Node(id(2)), &packet(80, 2));
+        network.run(1);
+        if network.take_delivered(2).contains(&(1, to(2, &large))) {
+            return attempt;
+        }
+    }
+    panic!("the packet never arrives");
+}
+
+#[test]
+fn a_repeated_packet_passes_a_smaller_buffer_and_a_lossy_link() {
+    for crypto in [CryptoConfig::default(), crypto(1)] {
+        assert_eq!(attempts(crypto.clone(), |_| true), 1);
+        assert!(attempts(crypto.clone(), |index| index < 5) <= 13);
+        let mut count = 0;
+        let every_tenth_is_lost = |_| {
+            count += 1;
+            count % 10 != 0
+        };
+        assert!(attempts(crypto, every_tenth_is_lost) <= 25);
+    }
+}

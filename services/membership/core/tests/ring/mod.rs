@@ -4,6 +4,7 @@
 
 mod checks;
 mod network;
+mod overflow;
 mod random;
 mod threats;
 

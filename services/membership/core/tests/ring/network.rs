@@ -109,6 +109,12 @@ pub(crate) struct Network {
     pub(crate) groups: BTreeMap<NodeId, u32>,
     /// The second never receives packets from the first.
     pub(crate) deaf: BTreeSet<(NodeId, NodeId)>,
+    /// The bytes that a node's link buffers. The rest of what it sends at one instant is lost.
+    pub(crate) buffers: BTreeMap<NodeId, usize>,
+    /// The last instant at which each node sent, and how many bytes.
+    bursts: BTreeMap<NodeId, (Instant, usize)>,
+    /// These nodes receive no packet of more than 1,500 bytes.
+    pub(crate) narrow: BTreeSet<NodeId>,
     /// Most time that storing takes, in milliseconds.
     pub(crate) store_delay: u64,
     pub(crate) sent: u64,
@@ -139,6 +145,9 @@ impl Network {
             groups: (1..=count).map(|n| (id(n), 0)).collect(),
             params,
             deaf: BTreeSet::new(),
+            buffers: BTreeMap::new(),
+            bursts: BTreeMap::new(),
+            narrow: BTreeSet::new(),
             store_delay: 0,
             sent: 0,
             packets: BTreeMap::new(),
@@ -311,6 +320,12 @@ impl Network {
         }
         *self.packets.entry(packet[3]).or_default() += 1;
         if self.groups[&from] != self.groups[&to] || self.deaf.contains(&(from, to)) {
+            return;
+        }
+        let burst = self.bursts.entry(from).or_insert((self.now, 0));
+        *burst = (self.now, packet.len() + if burst.0 == self.now { burst.1 } else { 0 });
+        let overflows = self.buffers.get(&from).is_some_and(|buffer| burst.1 > *buffer);
+        if overflows || (self.narrow.contains(&to) && packet.len() > 1500) {
             return;
         }
         if let Some((kind, left)) = &mut self.drop_next
