@@ -91,6 +91,26 @@ async fn a_learner_among_two_nodes_costs_neither_of_them_its_lease() {
     assert_eq!((after(source, "100").await, after(learner, "101").await), before);
 }
 
+/// The buffer holds 20 KB, and a packet of the ring has 64 KiB for each of three recipients.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_file_passes_a_link_with_a_small_buffer() {
+    if !networks::possible() {
+        return;
+    }
+    let lab = Lab::cluster_apart(4).await;
+    let (writer, content) = (lab.node(1), vec![b'x'; 300_000]);
+    fault::tc(writer, "qdisc add dev eth0 root tbf rate 8mbit burst 4kb limit 20kb").await;
+
+    let started = Instant::now();
+    clients::Store::of(writer).put("large", content.clone()).await.expect("the write is acknowledged");
+
+    println!("the write took {:?}", started.elapsed());
+    lab.settled(&lab.all()).await;
+    for node in lab.all() {
+        assert!(cli::done(node, &["cfg", "get", "large"]).await.as_bytes() == content, "{}", node.name());
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn pvecm_status_names_a_quarantined_node_on_both_sides_until_it_recovers() {
     if !networks::possible() {

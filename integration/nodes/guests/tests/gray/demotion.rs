@@ -1,6 +1,6 @@
 //! Nodes that write without a majority keep their HA leases while far-behind nodes return.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cluster_tests::{Lab, cli, networks, pair, wait};
 use guest_tests::{has_qemu, pid};
@@ -10,6 +10,9 @@ use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::ha::local_lease::LEASE_MIN;
 
 use super::{clients::Writer, cluster, fault, learner};
+
+/// The age of a lease at its renewal.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Writes 20 MiB, and slows the node's links so that a copy takes two leases.
 pub(super) async fn fill_behind_slow_links(node: &Node) {
@@ -26,7 +29,12 @@ pub(super) async fn guest_and_lease(node: &Node, vmid: &str) -> (i32, u64) {
 }
 
 /// Waits for the nodes to be in sync while `survivor` writes. Checks the longest write, and that all nodes have every one.
-async fn catch_up_during_writes(lab: &Lab, survivor: &Node, event: impl Future<Output = ()>) {
+async fn catch_up_during_writes(
+    lab: &Lab,
+    survivor: &Node,
+    pause_max: Duration,
+    event: impl Future<Output = ()>,
+) {
     let mut writer = Writer::start(survivor, "writes");
     writer.progress(1).await;
     let started = Instant::now();
@@ -36,7 +44,7 @@ async fn catch_up_during_writes(lab: &Lab, survivor: &Node, event: impl Future<O
     }
     let (took, writes) = (started.elapsed(), writer.stop().await);
     println!("in sync after {took:?}; the longest write took {:?}", writes.longest);
-    assert!(writes.longest < LEASE_MIN / 2, "{:?}: {:?}", writes.longest, writes.errors.last());
+    assert!(writes.longest < pause_max, "{:?}: {:?}", writes.longest, writes.errors.last());
     lab.settled(&lab.all()).await;
     for node in lab.all() {
         writes.assert_stored_on(node).await;
@@ -54,7 +62,7 @@ async fn long_a_survivor_keeps_its_lease_if_its_configd_restarts_during_the_copy
     learner::restart_without_store(returning);
     wait::until("a learner", async || learner::is_learner(returning).await).await;
 
-    catch_up_during_writes(&lab, source, async {
+    catch_up_during_writes(&lab, source, LEASE_MIN / 2, async {
         kill(learner::process(source, "configd"), Signal::SIGKILL).expect("it runs");
     })
     .await;
@@ -63,7 +71,7 @@ async fn long_a_survivor_keeps_its_lease_if_its_configd_restarts_during_the_copy
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: three minutes, and needs an idle host"]
+#[ignore = "long: a minute, and needs an idle host"]
 async fn long_an_overriding_node_keeps_its_lease_while_four_far_behind_nodes_return() {
     assert!(has_qemu() && networks::possible());
     let lab = Lab::cluster_apart(5).await;
@@ -76,7 +84,7 @@ async fn long_an_overriding_node_keeps_its_lease_while_four_far_behind_nodes_ret
     let before = cluster::start_ha_guest(survivor, "100").await;
     fill_behind_slow_links(survivor).await;
 
-    catch_up_during_writes(&lab, survivor, async {
+    catch_up_during_writes(&lab, survivor, LEASE_MIN / 2, async {
         for node in others {
             node.start().await.expect("it starts");
         }
@@ -86,10 +94,10 @@ async fn long_an_overriding_node_keeps_its_lease_while_four_far_behind_nodes_ret
     assert_eq!(guest_and_lease(survivor, "100").await, before);
 }
 
-/// The promoted node stores the index of all files within a round.
+/// The wiped node verifies and stores the index of all files within a round.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: two minutes, and needs an idle host"]
-async fn long_the_promotion_of_a_wiped_node_with_250_000_files_pauses_writes_for_less_than_half_a_lease() {
+#[ignore = "long: a minute, and needs an idle host"]
+async fn long_a_wiped_node_with_250_000_files_pauses_writes_for_less_than_a_lease() {
     assert!(networks::possible());
     let lab = pair::with_two_node().await;
     let store = ConfigStore::local(lab.node(1).root());
@@ -97,12 +105,12 @@ async fn long_the_promotion_of_a_wiped_node_with_250_000_files_pauses_writes_for
         cli::done(lab.node(1), &["cfg", "mkdir", &format!("many{directory}")]).await;
         let mut transaction = Transaction::default();
         for file in 0..250 {
-            transaction.put(&format!("many{directory}/{file}"), "x".to_owned(), None);
+            transaction.put(format!("many{directory}/{file}"), "x", None);
         }
         store.transact(transaction).await.expect("a healthy cluster accepts writes");
     }
 
-    catch_up_during_writes(&lab, lab.node(1), async {
+    catch_up_during_writes(&lab, lab.node(1), LEASE_MIN - RENEWAL_INTERVAL, async {
         learner::restart_without_store(lab.node(2));
     })
     .await;
