@@ -535,4 +535,15 @@ mod tests {
         world.table.retries.reset(&other.tree, &world.table.inodes);
         assert!(world.table.retries.gone(7, ino).is_err());
     }
+
+    #[test]
+    fn a_renamed_file_does_not_get_the_content_of_its_old_path() {
+        let mut world = World::new();
+        let ino = keep_for_a_retry(&mut world);
+        world.perform(&Operation::Delete { path: "a".parse().expect("a path"), expect: Expect::Any });
+        world.put("a", "unrelated");
+        world.table.inodes.record_lookup(ino, Some(named("b")));
+        world.table.retries.reset(&world.tree, &world.table.inodes);
+        assert!(world.table.retries.gone(7, ino).is_err());
+    }
 }

@@ -55,8 +55,11 @@ impl Retries {
                 let inode = inodes.entry_of(found.stat.ino)?;
                 // It must not reappear under the number of another entry, present or future.
                 let is_unused = tree.entry(inode).is_none() && inode <= tree.version();
+                let is_renamed = inodes
+                    .place(found.stat.ino)
+                    .is_some_and(|(parent, name)| (*parent, name) != (file.head().parent, &file.head().name));
                 found.update(file);
-                (inode == file.inode() || is_unused).then_some(found)
+                (!is_renamed && (inode == file.inode() || is_unused)).then_some(found)
             });
         }
     }
