@@ -17,7 +17,7 @@ pub(super) const FRAGMENTS_MAX: usize = 255;
 /// Maximum incomplete packets per sender.
 pub(super) const BUFFERS: usize = 32;
 /// A packet that is this far behind a new one is abandoned.
-const STALE: u16 = 33;
+pub(super) const STALE: u16 = 33;
 
 /// The number of fragments of `size` bytes in a packet; `None` if it is too long.
 #[must_use]

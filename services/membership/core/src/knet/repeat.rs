@@ -8,6 +8,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use quorate_types::NodeId;
 
+use super::fragments::STALE;
+
 /// Shorter packets are always sent whole. That includes all tokens.
 const LARGE: usize = 8 * 1024;
 /// The size of a slice in bytes, unless one fragment is larger.
@@ -35,6 +37,11 @@ impl Repeat {
             seq,
             slices_sent: 0,
         })
+    }
+
+    /// Whether the receiver may have abandoned the packet for the one that was sent last.
+    pub(super) fn is_stale(&self, last_seq: u16) -> bool {
+        last_seq.wrapping_sub(self.seq) >= STALE
     }
 
     /// The sequence number and the fragment indexes of the next slice, if this is a repetition.

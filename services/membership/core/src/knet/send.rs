@@ -95,6 +95,7 @@ impl Links {
     /// The sequence number of a packet, and the indexes of the fragments to send.
     fn number(&mut self, to: Destination, packet: &Bytes, fragments: u8) -> (u16, Range<usize>) {
         let (size, node) = (self.data_mtu, if let Destination::Node(node) = to { Some(node) } else { None });
+        self.repeat.take_if(|repeat| repeat.is_stale(self.seq));
         if let Some(slice) = node.and_then(|node| self.repeat.as_mut()?.next_slice(node, packet, size)) {
             return slice;
         }

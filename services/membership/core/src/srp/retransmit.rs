@@ -15,17 +15,29 @@ const BROADCASTS_MAX: u32 = 2;
 const BURST_MAX: usize = 12 * 1024;
 /// One in this many such visits broadcasts anyway, so that a member that receives nothing does not hold up the others.
 const BROADCAST_INTERVAL: u32 = 64;
+/// Requests for this many of the oldest such packets stay in the token. All of them would fill its list.
+const REQUESTS_KEPT: u32 = 8;
+
+/// The retransmissions of one visit.
+#[derive(Debug, Default)]
+pub(super) struct Retransmitted {
+    pub(super) packets: u32,
+    /// A broadcast has overflowed a link, so a burst of new packets would too.
+    pub(super) is_congested: bool,
+}
 
 impl Ring {
-    /// Retransmits up to `allowed` packets. Returns their number.
-    pub(super) fn serve_requests(&mut self, token: &mut OrfToken, allowed: u32) -> u32 {
+    /// Retransmits up to `allowed` packets.
+    pub(super) fn serve_requests(&mut self, token: &mut OrfToken, allowed: u32) -> Retransmitted {
         if token.rtr.is_empty() {
-            return 0;
+            return Retransmitted::default();
         }
         let (copies, oldest) = (self.ring_members().len().saturating_sub(1), token.aru.wrapping_add(1));
         let ring_id = self.ring_id;
         let overflows = |ring: &Self, seq: u32| {
-            ring.order.retransmissions(seq) >= BROADCASTS_MAX
+            // Only knet has such packets. The other transports send one datagram, which may be a multicast.
+            ring.params.net_mtu as usize > BURST_MAX
+                && ring.order.retransmissions(seq) >= BROADCASTS_MAX
                 && ring.order.get(seq).is_some_and(|stored| stored.raw.len() * copies > BURST_MAX)
         };
         let needs_repair = token.rtr.iter().any(|item| item.ring_id == ring_id && overflows(self, item.seq));
@@ -37,8 +49,8 @@ impl Ring {
                 return true;
             }
             if !broadcasts_all && overflows(self, item.seq) {
-                // A member with a better link may serve this one. The others would fill the list.
-                return item.seq == oldest;
+                // A member with a better link may serve it.
+                return item.seq.wrapping_sub(oldest) < REQUESTS_KEPT;
             }
             let Some(stored) = self.order.get(item.seq).filter(|_| count < allowed) else { return true };
             self.outputs.push_back(Output::Send { to: Destination::All, packet: stored.raw.clone() });
@@ -47,7 +59,7 @@ impl Ring {
             false
         });
         self.stats.mcast_retx += u64::from(count);
-        count
+        Retransmitted { packets: count, is_congested: needs_repair }
     }
 
     /// Sends a packet to the member that has lowered the token's aru. Returns whether there is one, and the packet is here.

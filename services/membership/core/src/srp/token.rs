@@ -13,6 +13,7 @@ use super::{
     order::{Stored, seq_le, seq_lt, seq_min},
     pace::{FAST_QUIET_ROTATIONS, FEW_NODES},
     params::WINDOW_SEQS,
+    retransmit::Retransmitted,
     timer::Timer,
     window::Window,
 };
@@ -242,8 +243,11 @@ impl Ring {
         self.stats.backlog = token.backlog;
         self.open_window(token);
         let mut allowed = self.flow.allowed(token, backlog, &self.params);
-        let retransmitted = self.serve_requests(token, allowed);
+        let Retransmitted { packets: retransmitted, is_congested } = self.serve_requests(token, allowed);
         allowed -= retransmitted;
+        if is_congested {
+            (allowed, self.rotation.window.unused) = (allowed.min(1), 0);
+        }
         let window_end = token.seq;
         self.order.request_missing(window_end, self.misses_before_request(), &mut token.rtr);
         let mut keep = keep;

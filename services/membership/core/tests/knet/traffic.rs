@@ -256,3 +256,19 @@ fn a_repeated_packet_passes_a_smaller_buffer_and_a_lossy_link() {
         assert!(attempts(crypto, every_tenth_is_lost) <= 25);
     }
 }
+
+#[test]
+fn a_repeated_packet_is_sent_whole_once_the_receiver_may_have_abandoned_it() {
+    let mut network = Network::new(Template::default());
+    network.settle();
+    let large = packet(65_000, 1);
+    let links = network.nodes.get_mut(&1).unwrap();
+    links.handle_input(network.now, Input::Send { to: Destination::Node(id(2)), packet: large.clone() });
+    assert!(links.poll_output().is_some(), "the first attempt, which is lost");
+    (0..33).for_each(|mark| network.send(1, Destination::All, &packet(5000, mark)));
+
+    network.send(1, Destination::Node(id(2)), &large);
+    network.run(1);
+
+    assert!(network.take_delivered(2).contains(&(1, to(2, &large))));
+}

@@ -115,6 +115,8 @@ pub(crate) struct Network {
     bursts: BTreeMap<NodeId, (Instant, usize)>,
     /// These nodes receive no packet of more than 1,500 bytes.
     pub(crate) narrow: BTreeSet<NodeId>,
+    /// The loss of such packets at all nodes, in percent.
+    pub(crate) large_loss: u64,
     /// Most time that storing takes, in milliseconds.
     pub(crate) store_delay: u64,
     pub(crate) sent: u64,
@@ -148,6 +150,7 @@ impl Network {
             buffers: BTreeMap::new(),
             bursts: BTreeMap::new(),
             narrow: BTreeSet::new(),
+            large_loss: 0,
             store_delay: 0,
             sent: 0,
             packets: BTreeMap::new(),
@@ -325,7 +328,10 @@ impl Network {
         let burst = self.bursts.entry(from).or_insert((self.now, 0));
         *burst = (self.now, packet.len() + if burst.0 == self.now { burst.1 } else { 0 });
         let overflows = self.buffers.get(&from).is_some_and(|buffer| burst.1 > *buffer);
-        if overflows || (self.narrow.contains(&to) && packet.len() > 1500) {
+        if overflows
+            || (packet.len() > 1500
+                && (self.narrow.contains(&to) || (self.large_loss > 0 && self.rng.percent(self.large_loss))))
+        {
             return;
         }
         if let Some((kind, left)) = &mut self.drop_next

@@ -56,3 +56,16 @@ fn a_member_that_receives_no_large_packet_does_not_keep_them_from_another() {
     network.narrow = [id(2)].into();
     network.run_until(Duration::from_secs(10), "all packets", |network| has_all(network, 3));
 }
+
+/// A loss of 2% of the datagrams is one of 61% of such packets.
+#[test]
+fn large_packets_arrive_despite_random_loss() {
+    for count in [2, 5] {
+        let mut network = ring(count);
+        network.large_loss = 61;
+        send(&mut network, 65_000);
+        network.run_until(Duration::from_millis(500), "all packets", |network| {
+            (1..=count).all(|node| has_all(network, node))
+        });
+    }
+}
