@@ -83,6 +83,7 @@ impl DiscardedRenewal {
         }
     }
 
+    /// Blocks the driver, so that the file precedes the merge. The run directory is in memory.
     fn save(&mut self, value: String) {
         self.unsaved = AtomicWrite::new().no_sync().write(&self.file, &value).err().map(|error| {
             tracing::error!(path = %self.file.display(), %error, "cannot save the discarded HA renewal for a restart of configd");

@@ -14,7 +14,7 @@
 //! - Operations: `active.rs`; linearizable reads: `barriers.rs`; durability: `storing.rs`, `reports.rs`.
 //! - Electorates and the QDevice: `succession.rs`, `witness.rs`; the lineage: `reporting.rs`.
 //! - Slow members: `stragglers.rs`, `observer.rs`, `learner/`, `snapshots.rs`, `staging.rs`, `touch.rs`, `confirming.rs`.
-//! - Members without a replica: `reduced.rs`; becoming one for a hung disk: `withdrawal.rs`, or for a long transfer: `demotion.rs`.
+//! - Members without a replica: `reduced.rs`, `overriding.rs`; becoming one for a hung disk: `withdrawal.rs`, or for a long transfer: `demotion.rs`.
 //! - Leaving a cluster: `separated.rs`.
 
 mod active;

@@ -21,6 +21,7 @@
 //! - `recovery.rs` messages of the old ring are exchanged on the new ring
 //! - `obligation.rs` delivery obligations after an interrupted recovery
 //! - `token.rs` the token visit, the same in recovery and operational; holding the token
+//! - `retransmit.rs` retransmissions, also through a link that a broadcast overflows
 //! - `linger.rs` the token stays with the last sender
 //! - `accelerate.rs`, `window.rs` under load the token leaves early, and visits grow
 //! - `confirm.rs` a token rotation confirms that the ring is intact
