@@ -13,6 +13,10 @@ use std::{
 const MAGIC_CLOSE: &[u8] = b"V";
 /// A shorter timeout could expire before a guard has killed its guest.
 const TIMEOUT_MIN: Duration = Duration::from_secs(3);
+/// `WDIOF_ALARMONLY` in a driver's options: its expiry raises an alarm and resets nothing.
+const ALARM_ONLY: u32 = 0x400;
+/// The identity of `mei_wdt`, which has that option. Older kernels do not show the options in sysfs.
+const INTEL_AMT: &str = "iamt_wdt";
 
 /// An open, and therefore running, watchdog.
 pub(super) struct Device {
@@ -48,6 +52,11 @@ impl Device {
         if attribute(&settings, "action").as_deref() == Some("none") {
             return Err(io::Error::other(
                 "it would never reset the host; load ipmi_watchdog with action=reset",
+            ));
+        }
+        if is_alarm_only(&settings) {
+            return Err(io::Error::other(
+                "it only raises an alarm, and would never reset the host; use another driver or softdog",
             ));
         }
         let can_be_disarmed = !matches!(attribute(&settings, "nowayout").as_deref(), Some("1" | "Y"));
@@ -89,6 +98,13 @@ fn settings_directory(device: &Path, sys: &Path) -> PathBuf {
     if !first.exists() && ipmi.exists() { ipmi } else { first }
 }
 
+fn is_alarm_only(settings: &Path) -> bool {
+    let options = attribute(settings, "options")
+        .and_then(|text| u32::from_str_radix(text.trim_start_matches("0x"), 16).ok());
+    options.is_some_and(|options| options & ALARM_ONLY != 0)
+        || attribute(settings, "identity").as_deref() == Some(INTEL_AMT)
+}
+
 fn attribute(settings: &Path, name: &str) -> Option<String> {
     fs::read_to_string(settings.join(name)).ok().map(|text| text.trim().to_owned())
 }
@@ -102,4 +118,37 @@ fn read_timeout(settings: &Path) -> io::Result<Duration> {
             path.display()
         ))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watchdog_that_only_raises_an_alarm_is_rejected() {
+        for (identity, options, resets) in [
+            ("iamt_wdt", None, false),
+            ("other", Some("0x8480"), false),
+            ("iTCO_wdt", Some("0x8180"), true),
+            ("Software Watchdog", None, true),
+        ] {
+            let sys = tempfile::tempdir().unwrap();
+            let (device, settings) =
+                (sys.path().join("watchdog"), sys.path().join("class/watchdog/watchdog0"));
+            fs::create_dir_all(&settings).unwrap();
+            fs::write(&device, "").unwrap();
+            for (name, value) in [("timeout", Some("10")), ("identity", Some(identity)), ("options", options)]
+            {
+                value
+                    .into_iter()
+                    .for_each(|value| fs::write(settings.join(name), format!("{value}\n")).unwrap());
+            }
+            let error = Device::open_with(&device, sys.path()).err().map(|error| error.to_string());
+            assert_eq!(
+                error.map(|text| text.contains("only raises an alarm")),
+                (!resets).then_some(true),
+                "{identity}"
+            );
+        }
+    }
 }
