@@ -132,9 +132,10 @@ impl Round<'_> {
             let Some(sid) = model::sid_of(&self.new, planned.vmid) else { continue };
             planner.reserve(planned.vmid, &planned.to);
             let Some(resource) = self.files.resources().get(&sid) else { continue };
+            let ejected = planner.cluster().ejected_drives(planned.vmid, &planned.to);
             self.change(sid, |round, service| {
                 round.remember_home(service);
-                round.reassign(sid, resource, service, planned.to);
+                round.reassign(sid, resource, service, planned.to, &ejected);
                 // The transaction may have had no room for it.
                 round.explain(&planned.explanation, &service.node);
             });

@@ -219,7 +219,7 @@ impl Inventory {
         self.storages.as_ref().and_then(|storages| storages.get(storage)).is_some_and(|it| it.is_shared())
     }
 
-    /// The local volumes that a guest's start needs. An ISO image does not count, so that ejecting it suffices for a recovery.
+    /// The local volumes that a guest's start needs. An ISO image does not count, because a recovery ejects it.
     fn local_disks<'a>(&'a self, config: &'a Config) -> impl Iterator<Item = &'a Disk> {
         config.needs.disks.iter().filter(|disk| {
             disk.is_attached && !disk.is_iso && !disk.is_everywhere && !self.is_shared(&disk.storage)

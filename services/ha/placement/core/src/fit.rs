@@ -134,7 +134,7 @@ impl<'a> Planner<'a> {
         if let Reuse::Blocked(obstacle) = &reuse {
             found.push(obstacle.clone());
         }
-        for disk in &needs.disks {
+        for disk in needs.disks.iter().filter(|disk| !(disk.is_ejectable && mode == Mode::Recover)) {
             let is_replicated = !disk.is_iso && !matches!(reuse, Reuse::None);
             let is_elsewhere = self.cluster.is_local(disk) && !is_own && !is_replicated;
             let obstacle = if !(disk.is_attached || (is_elsewhere && copies_disks)) {

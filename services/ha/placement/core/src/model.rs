@@ -39,6 +39,16 @@ impl Cluster {
     pub(crate) fn is_local(&self, disk: &Disk) -> bool {
         !disk.is_everywhere && !self.shared_storages.contains(&disk.storage)
     }
+
+    /// The keys of the CD drives from which a guest's recovery on `node` ejects the ISO image, because that node cannot read it.
+    #[must_use]
+    pub fn ejected_drives(&self, vmid: u32, node: &str) -> Vec<String> {
+        let storages = self.nodes.get(node).and_then(|node| node.storages.as_ref());
+        let is_missing =
+            |disk: &Disk| self.is_local(disk) || storages.is_some_and(|all| !all.contains(&disk.storage));
+        let disks = self.guests.get(&vmid).into_iter().flat_map(|guest| &guest.needs.disks);
+        disks.filter(|disk| disk.is_ejectable && is_missing(disk)).map(|disk| disk.key.clone()).collect()
+    }
 }
 
 /// How load is compared: `crs: ha=` in datacenter.cfg.

@@ -51,8 +51,10 @@ pub struct Disk {
     pub is_attached: bool,
     /// A snapshot of the guest includes it.
     pub has_snapshots: bool,
-    /// It is an ISO image, which can be ejected.
+    /// It is an ISO image, which no migration or replication copies.
     pub is_iso: bool,
+    /// It is an ISO image in a CD drive, which a recovery ejects rather than wait for it.
+    pub is_ejectable: bool,
 }
 
 /// The CPU that a guest needs.
@@ -121,6 +123,7 @@ impl Needs {
                 is_attached,
                 has_snapshots,
                 is_iso: reference.target == Target::Iso,
+                is_ejectable: reference.target == Target::Iso && reference.is_cdrom,
             }),
             None if is_attached && !reference.is_shared => self.host_devices.push(reference.key.clone()),
             _ => {}

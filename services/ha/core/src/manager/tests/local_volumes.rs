@@ -142,3 +142,24 @@ fn the_next_command_of_an_older_manager_is_not_an_offline_migration() {
     assert!(lab.service().is_offline());
     assert!(!Service { uid: "99".to_owned(), ..lab.service() }.is_offline());
 }
+
+#[test]
+fn a_recovery_ejects_only_the_iso_images_that_the_new_node_cannot_read() {
+    const SHARED: &str = "ide0: nas:iso/a.iso,media=cdrom";
+    let mut lab = lab("vm:100", "started");
+    let storages = "dir: local\n\tpath /a\n\nnfs: nas\n\nnfs: own\n\tnodes hp2\n";
+    lab.write("storage.cfg", storages);
+    let drives =
+        format!("{SHARED}\nide1: own:iso/a.iso,media=cdrom\nide2: local:iso/a.iso,media=cdrom,size=1M\n");
+    lab.write(&config_path("hp2", sid()), &drives);
+    lab.cluster.nodes = lab.cluster.members.clone();
+    lab.cluster.members.remove("hp2");
+    for _ in 0..3 {
+        lab.now += LEASE + MARGIN;
+        report(&mut lab, None);
+    }
+    let (state, node) = lab.is();
+    assert!(state == State::Started && node != "hp2", "{:?}", lab.service());
+    let expected = format!("{SHARED}\nide1: none,media=cdrom\nide2: none,media=cdrom\n");
+    assert_eq!(lab.files.text(&config_path(&node, sid())), expected);
+}
