@@ -116,6 +116,15 @@ pub(crate) async fn state_of(guests: &Guests, vmid: Vmid) -> Result<HaState, Err
     })
 }
 
+/// The state that is requested of a guest, if HA manages it.
+pub(crate) async fn requested_state(guests: &Guests, vmid: Vmid) -> Result<Option<RequestedState>, Error> {
+    if !state_of(guests, vmid).await?.is_managed {
+        return Ok(None);
+    }
+    let listed = guests.store.get(resources::PATH).await?.and_then(|file| listed_resources(&file.content));
+    Ok(listed.and_then(|all| Some(all.get(&vmid.into())?.wanted)))
+}
+
 /// Whether HA is disarmed and ignores its resources. Read it after them: arming and disarming change their file's version.
 async fn ignores_all(guests: &Guests) -> Result<bool, Error> {
     Ok(guests

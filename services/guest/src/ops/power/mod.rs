@@ -18,7 +18,7 @@ use tonic::Code;
 use self::{
     container::reboot_container,
     life_cycle::StartOptions,
-    through_ha::{queue_for_ha, start_through_ha, stop_through_ha},
+    through_ha::{is_being_stopped, queue_for_ha, start_through_ha, stop_through_ha},
 };
 use crate::{checks::settings, error::Error, ha, ops::recover, registry::Guests};
 
@@ -37,7 +37,11 @@ pub(crate) async fn start(
     let (is_restart, mut warnings) = (taken.is_some(), taken.unwrap_or_default());
     let timeout = Duration::from_millis(timeout_ms);
     let options = StartOptions { skip_lock, paused, for_ha, timeout, is_restart, ..StartOptions::default() };
-    match life_cycle::start(guests, vmid, options).await {
+    let mut started = life_cycle::start(guests, vmid, options).await;
+    if matches!(started, Err(Error::Running(_))) && !for_ha && is_being_stopped(guests, vmid).await? {
+        started = Err(Error::HaManaged(vmid.get()));
+    }
+    match started {
         Err(Error::HaManaged(_)) if request.queue_for_ha && !is_restart => {
             queue_for_ha(guests, vmid, RequestedState::Started).await?;
             return Ok(api::StartResponse { queued_for_ha: true, ..Default::default() });

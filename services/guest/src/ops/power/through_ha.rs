@@ -38,7 +38,8 @@ pub(crate) async fn start_through_ha(guests: &Guests, vmid: Vmid, skip_lock: boo
         let is_elsewhere = service.state == State::Started
             && service.node != guests.node
             && guests.placement(vmid).await?.is_some_and(|placement| placement.node == service.node);
-        if guests.is_running(vmid) || is_elsewhere {
+        // During a stop, the process is that of the previous start.
+        if (guests.is_running(vmid) && service.state != State::RequestStop) || is_elsewhere {
             return Ok(());
         }
         if service.state == State::Error || !pause_until(vmid, limit).await? {
@@ -59,10 +60,7 @@ pub(crate) async fn stop_through_ha(
 ) -> Result<bool, Error> {
     request_state(guests, vmid, RequestedState::Stopped, skip_lock).await?;
     // Until the manager has seen the request, the agent would restart a killed guest.
-    let limit = Instant::now() + MANAGER_TIMEOUT;
-    while ha_service(guests, vmid).await?.is_some_and(|service| service.state == State::Started)
-        && pause_until(vmid, limit).await?
-    {}
+    wait_for_manager(guests, vmid).await?;
     // Longer than any shutdown, and safe to add to an instant.
     let limit = Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into()));
     while guests.is_running(vmid) && pause_until(vmid, limit).await? {}
@@ -71,6 +69,29 @@ pub(crate) async fn stop_through_ha(
         (true, true) => life_cycle::stop(guests, vmid, skip_lock, true).await,
         (true, false) => Err(HostError::ShutdownTimeout { vmid: vmid.get(), timeout }.into()),
     }
+}
+
+/// Waits until the manager has accepted the request to stop a guest.
+async fn wait_for_manager(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    let limit = Instant::now() + MANAGER_TIMEOUT;
+    while ha_service(guests, vmid).await?.is_some_and(|service| service.state == State::Started)
+        && pause_until(vmid, limit).await?
+    {}
+    Ok(())
+}
+
+/// Whether HA is to stop a running guest. If so, this returns once the manager has accepted that: it then completes the stop
+/// before it acts on a request to start the guest.
+pub(crate) async fn is_being_stopped(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+    let is_requested = matches!(
+        ha::requested_state(guests, vmid).await?,
+        Some(RequestedState::Stopped | RequestedState::Disabled)
+    );
+    if is_requested {
+        check_ha_armed(guests, vmid).await?;
+        wait_for_manager(guests, vmid).await?;
+    }
+    Ok(is_requested)
 }
 
 /// Returns whether a rollback starts the guest on behalf of HA. Rejects a guest that HA does not want to run on this node.
@@ -144,4 +165,35 @@ async fn pause_until(vmid: Vmid, limit: Instant) -> Result<bool, Error> {
     }
     tokio::time::sleep(POLL_INTERVAL).await;
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_start_follows_a_requested_stop_once_the_manager_has_accepted_that() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let manager = |state: &str| {
+            let text =
+                format!(r#"{{"service_status":{{"vm:100":{{"node":"hp1","state":"{state}","uid":"1"}}}}}}"#);
+            configd.put(status::MANAGER, text);
+        };
+        manager("started");
+        for wanted in ["started", "ignored"] {
+            configd.put("ha/resources.cfg", format!("vm: 100\n\tstate {wanted}\n"));
+            assert!(!is_being_stopped(&guests, vmid).await.unwrap(), "{wanted}");
+        }
+
+        configd.put("ha/resources.cfg", "vm: 100\n\tstate stopped\n");
+        let mut stopped = pin!(is_being_stopped(&guests, vmid));
+        assert!(tokio::time::timeout(POLL_INTERVAL * 2, &mut stopped).await.is_err());
+        manager("request_stop");
+        assert!(stopped.await.unwrap());
+    }
 }
