@@ -78,12 +78,10 @@ impl Locking {
 
     fn on(file_system: &FileSystem, is_enabled: bool) -> Self {
         let is_nfs3 = file_system.is_nfs3();
-        let risk = match (is_enabled, is_nfs3) {
-            (false, _) => Some("is on a storage with 'image-locking 0'".to_owned()),
-            (true, true) => Some("is on NFS 3, which accepts writes after the loss of a lock".to_owned()),
-            (true, false) => file_system.lock_risk(),
+        let risk = match is_enabled {
+            true => file_system.lock_risk(),
+            false => Some("is on a storage with 'image-locking 0'".to_owned()),
         };
-        // An NFS 3 server keeps the locks of a dead node until that node boots again, which would block every failover.
         let mode = match (is_enabled, is_nfs3) {
             (true, false) => Mode::Hold,
             (false, true) => Mode::Ignore,

@@ -11,6 +11,7 @@ use guestd_host::program;
 use guestd_volumes::{Error as VolumeError, Volumes, supports_direct_io};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, statfs};
 use quorate_formats::guest::{VolumeId, volume::Access};
+use quorate_open_images::FileSystem;
 use quorate_storage::Image;
 use tokio::sync::OnceCell;
 
@@ -38,6 +39,11 @@ pub(crate) fn for_file(path: &Path, has_io_uring: bool) -> Aio {
     if is_suitable { Aio::IoUring } else { Aio::Threads }
 }
 
+/// Whether QEMU may lock a file: see [`FileSystem::is_nfs3`]. Blocks while its file system hangs.
+pub(crate) fn may_lock(path: &Path) -> bool {
+    !FileSystem::of(path).is_ok_and(|file_system| file_system.is_nfs3())
+}
+
 /// The engine for a block device.
 pub(crate) fn for_device() -> Aio {
     let events = sysctl("fs/aio-max-nr").zip(sysctl("fs/aio-nr"));
@@ -54,13 +60,16 @@ fn sysctl(name: &str) -> Option<u64> {
 pub async fn image(volumes: &Volumes, volume: &VolumeId) -> Result<command_line::Image, VolumeError> {
     let (storage, Image { path, access, format, .. }) = volumes.open_volume(volume).await?;
     let file = path.clone();
-    let (is_direct, aio) = if access == Access::File {
+    let (is_direct, aio, may_lock) = if access == Access::File {
         let has_io_uring = !storage.entry.is_shared() && has_io_uring().await;
-        storage.io(move || Ok((supports_direct_io(&file), for_file(&file, has_io_uring)))).await?
+        storage
+            .io(move || Ok((supports_direct_io(&file), for_file(&file, has_io_uring), may_lock(&file))))
+            .await?
     } else {
-        (true, for_device())
+        (true, for_device(), true)
     };
-    Ok(command_line::Image { path, format, access, is_direct, uses_locks: storage.locks_images, aio })
+    let uses_locks = storage.locks_images && may_lock;
+    Ok(command_line::Image { path, format, access, is_direct, uses_locks, aio })
 }
 
 #[cfg(test)]

@@ -56,10 +56,11 @@ impl FileSystem {
         matches!(self.kind(), "nfs" | "nfs4")
     }
 
-    /// Whether it is NFS before version 4.
+    /// Whether it is NFS before version 4. Such a server keeps the locks of a dead node until that node boots again, which would
+    /// block every takeover, so guests take none there.
     #[must_use]
     pub fn is_nfs3(&self) -> bool {
-        self.is_nfs() && !self.options().any(|option| option.starts_with("vers=4"))
+        self.kind() == "nfs" && !self.options().any(|option| option.starts_with("vers=4"))
     }
 
     /// Whether all hosts that use it see each other's locks.
@@ -77,12 +78,36 @@ impl FileSystem {
     #[must_use]
     pub fn lock_risk(&self) -> Option<String> {
         match (self.is_nfs(), self.shares_locks()) {
+            _ if self.is_nfs3() => {
+                Some("is on NFS 3, which accepts writes after the loss of a lock".to_owned())
+            }
             (true, false) => Some("is on NFS with local locks".to_owned()),
             (true, true) if self.recovers_lost_locks => {
                 Some("is on NFS, and the kernel has nfs.recover_lost_locks enabled".to_owned())
             }
             (_, true) => None,
             _ => Some(format!("is on a file system without reliable locks between hosts ({})", self.kind())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_locks_of_nfs_4_keep_a_late_writer_out() {
+        for (description, is_nfs3) in [
+            ("nfs s:/ rw,vers=3,local_lock=none", true),
+            ("nfs s:/ rw,vers=4.1,local_lock=none", false),
+            ("nfs4 s:/ rw,vers=4.2,local_lock=none", false),
+        ] {
+            let file_system = FileSystem::new(description, false);
+            assert_eq!(
+                (file_system.is_nfs3(), file_system.lock_risk().is_some()),
+                (is_nfs3, is_nfs3),
+                "{description}"
+            );
         }
     }
 }
