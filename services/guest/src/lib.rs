@@ -177,6 +177,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("fencing", ha::enforce_lease(guests.clone(), ended.clone()));
     tasks.spawn("guards", ha::supervise_guards(guests.clone(), ended.clone()));
     tasks.spawn("claim", ha::watch_claim(guests.clone(), ended.clone()));
+    tasks.spawn("locks", ha::watch_locks(guests.clone(), ended.clone()));
     tasks.spawn("marks", ha::watch_marks(guests.clone(), ended.clone()));
     tasks.spawn("strays", stray::monitor(guests.clone(), ended.clone()));
     tasks.spawn("replicas", replication::sync::run(guests.clone(), ended.clone()));

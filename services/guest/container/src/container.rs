@@ -144,6 +144,21 @@ impl Container {
         volumes.into_iter().zip(errors).filter_map(|(volume, count)| (count > 0).then_some(volume)).collect()
     }
 
+    /// An image that can no longer be read through its loop device, although its storage works. Blocking.
+    pub fn stale_image(&self) -> io::Result<Option<PathBuf>> {
+        for device in Volumes::load(&self.directory)?.map(|volumes| volumes.devices()).unwrap_or_default() {
+            let name = device.file_name().unwrap_or_default();
+            let backing =
+                fs::read_to_string(Path::new("/sys/class/block").join(name).join("loop/backing_file"));
+            let Some(image) = quorate_open_images::present(backing)? else { continue };
+            let image = PathBuf::from(image.trim_end_matches('\n'));
+            if quorate_open_images::is_stale(&fs::File::open(&device)?, &image) {
+                return Ok(Some(image));
+            }
+        }
+        Ok(None)
+    }
+
     /// The key under which it has an image mounted, if it has.
     pub fn key_of(&self, image: &Path) -> Result<Option<String>, Error> {
         let run_state = self.run_state.lock();

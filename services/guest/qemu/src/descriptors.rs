@@ -1,8 +1,26 @@
 //! Duplicates the file descriptors of a QEMU process, for what QMP cannot do. That needs the permission to trace it.
 
-use std::{fs, io, os::fd::OwnedFd, path::Path};
+use std::{
+    fs, io,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+};
 
+use quorate_open_images::{OpenFiles, is_stale};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+/// An image that QEMU can no longer read through its descriptor, although its storage works. `directory` is the VM's run
+/// directory. Blocking.
+pub fn stale_image(pid: u32, directory: &Path) -> io::Result<Option<PathBuf>> {
+    let qemu = pid.try_into().ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
+    for image in OpenFiles::of(qemu, directory)?.images {
+        let held = duplicate(pid, |_, target| Ok(target == image.path))?;
+        if held.into_iter().any(|held| is_stale(&held.into(), &image.path)) {
+            return Ok(Some(image.path));
+        }
+    }
+    Ok(None)
+}
 
 /// Duplicates each descriptor that `is_wanted` selects by its link in `/proc` and that link's target.
 pub(crate) fn duplicate(

@@ -31,7 +31,7 @@ pub mod aio;
 pub mod balloon;
 pub mod bridges;
 pub mod cgroup;
-mod descriptors;
+pub mod descriptors;
 pub mod efi;
 mod error;
 pub mod fleecing;

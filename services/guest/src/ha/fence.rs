@@ -221,7 +221,7 @@ pub(crate) fn kill_fenced(guests: &Guests, vmid: Vmid) -> bool {
     true
 }
 
-fn kill_for(guests: &Guests, vmid: Vmid, cause: &str) {
+pub(super) fn kill_for(guests: &Guests, vmid: Vmid, cause: &str) {
     let directory = guests.guest_run_dir(vmid);
     match guests.containers.get(vmid) {
         Some(container) => {

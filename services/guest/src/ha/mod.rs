@@ -12,6 +12,7 @@
 //! | `discarded.rs` | finding a silent member's discarded renewal in the status store |
 //! | `exemption.rs` | holding back a start until the lease exempts the guest |
 //! | `late_writes.rs` | finding a VM's files that have no lock between hosts |
+//! | `lost_locks.rs` | restarting a guest whose storage has revoked its access to an image |
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
 //! | `replica.rs` | promoting this node's replica for `--node-is-off` |
@@ -26,6 +27,7 @@ pub(crate) mod fence;
 mod guards;
 mod instances;
 pub(crate) mod late_writes;
+mod lost_locks;
 pub(crate) mod replica;
 pub(crate) mod suspension;
 pub(crate) mod takeover;
@@ -53,6 +55,7 @@ pub(crate) use self::{
     fence::enforce_lease,
     guards::supervise_guards,
     instances::check_no_instance,
+    lost_locks::watch_locks,
     volume_marks::{record_first_marks, watch_marks},
 };
 

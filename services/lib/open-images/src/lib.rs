@@ -5,6 +5,7 @@
 
 mod file_system;
 mod images;
+mod stale;
 pub mod write_back;
 
 use std::{fs, io, path::PathBuf};
@@ -12,6 +13,7 @@ use std::{fs, io, path::PathBuf};
 pub use file_system::FileSystem;
 pub use images::{Image, OpenFiles, volume_folders};
 use rustix::{io::Errno, process::Pid};
+pub use stale::is_stale;
 
 /// The directory of a process or thread in `/proc`.
 #[must_use]
