@@ -178,6 +178,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("guards", ha::supervise_guards(guests.clone(), ended.clone()));
     tasks.spawn("claim", ha::watch_claim(guests.clone(), ended.clone()));
     tasks.spawn("locks", ha::watch_locks(guests.clone(), ended.clone()));
+    tasks.spawn("blocklist", ha::release_entries(guests.clone(), daemon.node.clone(), ended.clone()));
     tasks.spawn("marks", ha::watch_marks(guests.clone(), ended.clone()));
     tasks.spawn("strays", stray::monitor(guests.clone(), ended.clone()));
     tasks.spawn("replicas", replication::sync::run(guests.clone(), ended.clone()));

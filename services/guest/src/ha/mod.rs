@@ -17,8 +17,10 @@
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
 //! | `replica.rs` | promoting this node's replica for `--node-is-off` |
 //! | `takeover.rs` | Ceph blocklisting and takeover marks, which stop a guest's previous instance |
+//! | `blocklist.rs` | ending those blocklist entries once their clients are gone |
 //! | `volume_marks.rs` | reading the marks on block volumes for the guard |
 
+mod blocklist;
 mod claim;
 mod config_files;
 mod discarded;
@@ -51,6 +53,7 @@ use tonic::Code;
 use crate::{error::Error, registry::Guests};
 
 pub(crate) use self::{
+    blocklist::release_entries,
     claim::{watch_claim, withdraw_guard_claim},
     fence::enforce_lease,
     guards::supervise_guards,

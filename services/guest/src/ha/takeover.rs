@@ -15,7 +15,7 @@ use quorate_formats::{
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
-use super::{fence::is_fenced, volume_marks};
+use super::{blocklist, fence::is_fenced, volume_marks};
 use crate::{
     error::{Error, VolumeError},
     ops::power::life_cycle::StartOptions,
@@ -96,7 +96,10 @@ pub(crate) async fn fence_previous(
     let has_only_files =
         references::active(config).iter().all(|one| one.volume().is_none_or(|it| it.is_file()));
     if !has_only_files && (is_declared || has_late_writer || is_new(guests, vmid, fence)) {
-        guests.volumes.fence_writers(vmid, config, has_late_writer).await.map_err(|error| match error {
+        let mut fenced = Vec::new();
+        let result = guests.volumes.fence_writers(vmid, config, has_late_writer, &mut fenced).await;
+        blocklist::record(guests, vmid, fenced).await;
+        result.map_err(|error| match error {
             VolumeError::ImageLocked { .. } => error.into(),
             _ => blocked(
                 "blocklist the previous Ceph client, which needs the capability mon 'profile rbd'",

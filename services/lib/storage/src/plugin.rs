@@ -63,6 +63,12 @@ pub trait Plugin: Debug + Send + Sync {
         Ok(Vec::new())
     }
 
+    /// Lets the storage forget an address from [`Self::fence_writer`]. Only for the host that has this address, once the guest's
+    /// process is gone. Returns `false` while its kernel may still have that client.
+    fn release_writer(&self, _volume: &VolumeId, _address: &str) -> Result<bool, Error> {
+        Ok(true)
+    }
+
     /// Whether [`Self::fence_writer`] on another host would stop this host's kernel from writing to a volume that it has open.
     fn can_be_fenced(&self, _volume: &VolumeId) -> Result<bool, Error> {
         Ok(false)

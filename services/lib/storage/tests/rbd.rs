@@ -162,6 +162,16 @@ fn fencing_blocklists_the_writer_of_an_image() {
             "{fenced:?}: {blocklist}"
         );
         assert!(plugin.fence_writer(&disk).unwrap().is_empty());
+
+        // Each line has an address and the time of its expiry, which begins with the year.
+        let expiry = || {
+            let list = ceph.ceph(&["osd", "blocklist", "ls"]);
+            let time = list.lines().find_map(|line| line.strip_prefix(&format!("{} ", fenced[0]))).unwrap();
+            time[..4].parse::<u32>().unwrap()
+        };
+        let fenced_until = expiry();
+        assert!(plugin.release_writer(&disk, &fenced[0]).unwrap());
+        assert!(fenced_until >= expiry() + 9, "{blocklist}");
     }
     qemu_io(&image, "write -P 8 0 4k");
 }

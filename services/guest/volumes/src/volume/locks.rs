@@ -84,11 +84,17 @@ impl Volumes {
     }
 
     /// Has Ceph reject the writes of a guest's previous instance, after a takeover. The caller holds the guest's lease.
-    /// A failure skips no other disk.
+    /// A failure skips no other disk. Each blocklisted client is added to `fenced`, with its disk.
     ///
     /// The client of a disk that another running guest has attached may be that guest's. Such a disk is skipped or, with
     /// `is_required`, causes [`Error::ImageLocked`].
-    pub async fn fence_writers(&self, vmid: Vmid, config: &VmConfig, is_required: bool) -> Result<(), Error> {
+    pub async fn fence_writers(
+        &self,
+        vmid: Vmid,
+        config: &VmConfig,
+        is_required: bool,
+        fenced: &mut Vec<(VolumeId, String)>,
+    ) -> Result<(), Error> {
         let (storages, active) = (self.storages.storage_config().await?, references::active(config));
         let disks: Vec<VolumeId> = active
             .iter()
@@ -104,9 +110,10 @@ impl Volumes {
         for volume in disks {
             let others = users.others(&volume, vmid);
             match self.fence_unless_running(vmid, &volume, others).await {
-                Ok(fenced) => {
-                    for address in fenced {
+                Ok(addresses) => {
+                    for address in addresses {
                         tracing::info!(vmid = vmid.get(), %volume, %address, "blocklisted the previous Ceph client");
+                        fenced.push((volume.clone(), address));
                     }
                 }
                 Err(Error::ImageLocked { .. }) if !is_required => {}

@@ -155,9 +155,10 @@ impl Client {
         self.parse(&output.stdout)
     }
 
-    /// Has Ceph reject the client with this address.
-    pub(super) fn blocklist(&self, subject: impl Display, address: &str) -> Result<(), Error> {
-        let output = self.tool("ceph").args(&["osd", "blocklist", "add"]).value(address).output()?;
+    /// Has Ceph reject the client with this address for so many seconds from now. That replaces the expiry of an existing entry.
+    pub(super) fn blocklist(&self, subject: impl Display, address: &str, seconds: &str) -> Result<(), Error> {
+        let output =
+            self.tool("ceph").args(&["osd", "blocklist", "add"]).value(address).value(seconds).output()?;
         if output.status.success() { Ok(()) } else { Err(Error::failed(subject, output.message())) }
     }
 

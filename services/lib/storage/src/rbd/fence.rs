@@ -15,6 +15,11 @@ use crate::Error;
 pub(super) const MARK_PREFIX: &str = "quorate.noshare.";
 /// The kernel's watch cookies begin here (`CEPH_LINGER_ID_START` in Linux). Those of librbd are lower.
 const KERNEL_COOKIES: u64 = 0xffff_0000_0000_0000;
+/// The lifetime of a blocklist entry in seconds: ten years. A node that is cut off never learns of its entry, and sends its pending
+/// writes whenever it returns.
+const FENCE_SECONDS: &str = "315360000";
+/// The lifetime that is left to the entry of a client that is gone. It outlasts the data in that client's closed sockets.
+const RELEASE_SECONDS: &str = "3600";
 
 /// A client that can write to an image. One that has opened it read-only has neither a lock nor a watch.
 #[derive(Debug)]
@@ -54,14 +59,29 @@ impl Rbd {
         // `profile rbd` allows both commands.
         if let Some((id, locker)) = writer.lock {
             // This blocklists the holder first.
-            self.client.run(volume, self.on_image(&["lock", "rm"], volume, None)?.value(id).value(locker))?;
+            let tool = self.on_image(
+                &["lock", "rm", "--rbd_blocklist_expire_seconds", FENCE_SECONDS],
+                volume,
+                None,
+            )?;
+            self.client.run(volume, tool.value(id).value(locker))?;
         } else if !writer.is_kernel && self.info(volume, None)?["mirroring"]["state"] == "enabled" {
             // `rbd-mirror` and Ceph's manager watch such an image.
             return Ok(false);
         } else {
-            self.client.blocklist(volume, writer.address)?;
+            self.client.blocklist(volume, writer.address, FENCE_SECONDS)?;
         }
         Ok(true)
+    }
+
+    /// Lets the entry of a former client of this host expire, unless the kernel may still have that client. `profile rbd` does
+    /// not permit removing an entry.
+    pub(super) fn shorten_entry(&self, volume: &VolumeId, address: &str) -> Result<bool, Error> {
+        let nonce = |address: &str| address.rsplit('/').next().map(str::to_owned);
+        if self.local_addresses(volume)?.iter().any(|local| nonce(local) == nonce(address)) {
+            return Ok(false);
+        }
+        self.client.blocklist(volume, address, RELEASE_SECONDS).map(|()| true)
     }
 
     /// Whether a takeover would blocklist this host's mapping of an image. Without the exclusive lock, Ceph forgets a client

@@ -101,6 +101,11 @@ impl Rbd {
         Ok(self.mappings(volume, Scope::All)?.into_iter().map(|mapping| mapping.client_id).collect())
     }
 
+    /// The addresses of those clients.
+    pub(super) fn local_addresses(&self, volume: &VolumeId) -> Result<Vec<String>, Error> {
+        Ok(self.mappings(volume, Scope::All)?.into_iter().map(|mapping| mapping.client_address).collect())
+    }
+
     /// Whether a mapping has lost its watch on the image, as a blocklisted client does. The blocklist itself would not show
     /// that: its entries expire, but the client does not recover. A snapshot's mapping has neither a watch nor a lock.
     fn is_evicted(&self, volume: &VolumeId, mapping: &Mapping) -> Result<bool, Error> {

@@ -193,6 +193,10 @@ impl Plugin for Rbd {
         self.blocklist_writers(volume)
     }
 
+    fn release_writer(&self, volume: &VolumeId, address: &str) -> Result<bool, Error> {
+        self.shorten_entry(volume, address)
+    }
+
     fn can_be_fenced(&self, volume: &VolumeId) -> Result<bool, Error> {
         self.can_be_blocklisted(volume)
     }
