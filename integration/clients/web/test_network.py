@@ -17,7 +17,8 @@ class Network(Case):
 
     def test_firewall_edits_keep_the_other_lines_and_never_hit_another_rule(self):
         page = self.page
-        on("hp1", "pvecm cfg put", FILE, stdin="# by hand\n[RULES]\nnonsense\n")
+        on("hp1", "pvecm cfg put", f"{FILE}.new", stdin="# by hand\n[RULES]\nnonsense\n")
+        on("hp1", "pvecm cfg mv", f"{FILE}.new", FILE)
         self.addCleanup(on, "hp1", "pvecm cfg rm", FILE)
         self.as_root("/guest/100/firewall")
         page.click("Add rule")

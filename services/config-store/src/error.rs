@@ -101,6 +101,9 @@ pub enum Error {
     /// This node's ring could not run with it.
     #[error("corosync.conf was rejected, nothing was changed: {0}")]
     ConfNotRunnable(String),
+    /// The write would add an invalid line to a firewall file.
+    #[error("{0}; nothing was changed")]
+    FirewallRejected(String),
     /// A request id has the wrong length.
     #[error("invalid request ID: expected 16 bytes, got {0}")]
     RequestId(usize),
@@ -186,6 +189,7 @@ impl Error {
             Self::Store(_) | Self::Thread(_) | Self::ReadDiscardedRenewal { .. } => Reason::StoreFailed,
             Self::ReadConf { .. } | Self::Conf { .. } => Reason::ConfigInvalid,
             Self::ConfRejected(_) | Self::ConfNotRunnable(_) => Reason::ConfigurationInvalid,
+            Self::FirewallRejected(_) => Reason::FirewallEditInvalid,
             Self::StoreDirectory { .. } => Reason::TreeNotSetAside,
             Self::Stopped => Reason::Stopped,
             Self::Path { .. } | Self::Shadowed { .. } => Reason::PathInvalid,
@@ -216,6 +220,7 @@ impl Error {
             Self::ReadConf { .. } | Self::Conf { .. } | Self::ConfRejected(_) | Self::ConfNotRunnable(_) => {
                 Code::FailedPrecondition
             }
+            Self::FirewallRejected(_) => Code::InvalidArgument,
             Self::Stopped | Self::Blank => Code::Unavailable,
             Self::Private { .. } | Self::OperatorOnly { .. } => Code::PermissionDenied,
             Self::Path { .. }

@@ -8,6 +8,7 @@ use quorate_daemon::{
     caller,
     timeout::{self, GRPC_TIMEOUT},
 };
+use quorate_formats::firewall;
 use quorate_proto::config::v1::{
     DeleteRequest, DeleteResponse, Entry, EntryKind, GetRequest, GetResponse, GetStatusRequest,
     GetStatusResponse, ListRequest, ListResponse, MkdirRequest, MkdirResponse, PutRequest, PutResponse,
@@ -210,6 +211,10 @@ impl ConfigService for Grpc {
         // A compare-and-swap of a missing file must not create directories.
         let must_exist = request.expected_version.is_some_and(|version| version > 0);
         let parent = if request.make_parents && !must_exist { path.parent() } else { None };
+        let stored = read::get(&self.view.tree(), &path).map(|(_, content)| content).unwrap_or_default();
+        if let Some(problem) = firewall::added_error(path.as_str(), &stored, &request.content) {
+            return Err(Error::FirewallRejected(problem.to_string()).into());
+        }
         let operation = Operation::Put {
             path,
             expect: transact::expect(request.expected_version),

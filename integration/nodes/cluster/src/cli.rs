@@ -34,6 +34,13 @@ pub async fn put(node: &Node, path: &str, content: &str) {
     succeeded(node, &arguments, pipe(node, content, &arguments).await);
 }
 
+/// Moves a file into place as an editor does, which stores a firewall file with an invalid line.
+pub async fn put_by_rename(node: &Node, path: &str, content: &str) {
+    let temporary = format!("{path}.new");
+    put(node, &temporary, content).await;
+    done(node, &["cfg", "mv", &temporary, path]).await;
+}
+
 /// Writes a corosync.conf that the nodes must roll back, and returns what the writer is told.
 pub async fn put_rolled_back(node: &Node, conf: &str) -> String {
     let said = pipe(node, conf, &["cfg", "put", "corosync.conf"]).await;

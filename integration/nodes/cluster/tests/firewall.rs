@@ -129,7 +129,13 @@ async fn a_rule_of_the_cluster_holds_on_all_nodes_and_nothing_takes_it_away_but_
     assert_eq!(simulated.out, "ACTION: DROP\n  node in: DROP by firewall/cluster.fw:8\n");
 
     // A mistake changes nothing, and is told with its line.
-    cli::put(nodes[0], "firewall/cluster.fw", "[OPTIONS]\nenable: 1\n[RULES]\nIN HTPS(ACCEPT)\n").await;
+    let invalid = "[OPTIONS]\nenable: 1\n[RULES]\nIN HTPS(ACCEPT)\n";
+    let rejected = cli::pipe(nodes[0], invalid, &["cfg", "put", "firewall/cluster.fw"]).await;
+    assert!(
+        rejected.err.contains("error[FIREWALL_EDIT_INVALID]") && rejected.err.contains("fw:4: "),
+        "{rejected:?}"
+    );
+    cli::put_by_rename(nodes[0], "firewall/cluster.fw", invalid).await;
     let told =
         status_with(nodes[1], "firewall/cluster.fw:4: unknown macro 'HTPS'; did you mean HTTPS?").await;
     assert_eq!(told.code, Some(2));
@@ -279,8 +285,8 @@ async fn an_invalid_line_without_an_earlier_version_is_skipped_and_the_rest_appl
         "net0: virtio=BC:24:11:00:00:01,bridge=vmbr0,firewall=1\n",
     )
     .await;
-    cli::put(node, "firewall/100.fw", rules).await;
-    cli::put(node, "firewall/cluster.fw", rules).await;
+    cli::put_by_rename(node, "firewall/100.fw", rules).await;
+    cli::put_by_rename(node, "firewall/cluster.fw", rules).await;
 
     let (status, compiled) = (firewall(node, &["status"]).await, firewall(node, &["compile"]).await);
     let doctor = cli::pvecm(node, &["doctor"]).await;

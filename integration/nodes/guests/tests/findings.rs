@@ -275,7 +275,7 @@ async fn long_faults_of_containers_migrations_and_the_firewall_are_reported() {
             id: "FIREWALL_FILE_INVALID",
             reason: "host.fw:2",
             node: 2,
-            fault: r"printf '[RULES]\nIN ACEPT\n' | pvecm cfg put nodes/hp2/host.fw",
+            fault: r"printf '[RULES]\nIN ACCEPT -source nobody\n' | pvecm cfg put nodes/hp2/host.fw",
             remedy: &[Manual(
                 "correct the file",
                 r"printf '[RULES]\nIN ACCEPT\n' | pvecm cfg put nodes/hp2/host.fw",

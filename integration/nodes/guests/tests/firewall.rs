@@ -41,7 +41,7 @@ async fn add_bridge(node: &Node) {
 
 async fn create_filtered(node: &Node, vmid: &str, rules: &str) {
     create(node, vmid, &["--net0", "virtio,bridge=vmbr0,firewall=1"]).await;
-    cli::put(node, &format!("firewall/{vmid}.fw"), rules).await;
+    cli::put_by_rename(node, &format!("firewall/{vmid}.fw"), rules).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

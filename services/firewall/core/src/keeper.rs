@@ -1,8 +1,8 @@
 //! Decides which rules apply.
 //!
 //! The rules of the node, and those of each guest, come from a pair of texts: `cluster.fw` and its own file. If the newest pair has an
-//! error, the last valid pair stays in force, provided that it filters. Otherwise the newest pair applies without its invalid lines,
-//! so an error never leaves anything unfiltered. A pair that cost the node its quorum is rolled back, see [`crate::guard`]. The pairs
+//! error, the last valid pair stays in force, provided that it filters. Otherwise the newest pair applies with substitutes for its
+//! invalid restrictions, so an error never leaves anything unfiltered. A pair that cost the node its quorum is rolled back, see [`crate::guard`]. The pairs
 //! in force survive a restart: [`Memory`].
 
 use std::{

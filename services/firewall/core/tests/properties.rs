@@ -64,16 +64,41 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(21), ..ProptestConfig::default() })]
 
     #[test]
-    fn an_invalid_rule_has_the_effect_of_an_empty_line(
+    fn an_invalid_rule_that_blocks_nothing_has_the_effect_of_an_empty_line(
         head in file(),
         tail in prop::collection::vec(rule(), 0..4),
-        bad in "IN [A-Z]{1,3}|(IN|OUT) (ACCEPT|DROP) (-dport 1|-source \\+?no[a-z]{1,3}|-p x+|-i)|GROUP no|[0-9:,+!-]{1,9}",
+        bad in "IN ACEPT|(IN|OUT) ACCEPT (-dport 1|-source \\+?no[a-z]{1,3}|-p x+|-i)|[0-9:,+!-]{1,9}",
     ) {
         let text = |line: &str| format!("{head}{line}\n{}", tail.concat());
         let (with, without) = (compile(&text(&bad), &text(&bad)), compile(&text(""), &text("")));
         prop_assert_eq!(&with.rules, &without.rules);
         let line = head.lines().count() + 1;
         prop_assert_eq!(with.problems.iter().filter(|problem| problem.line == line).count(), 2);
+    }
+
+    #[test]
+    fn a_typo_that_invalidates_a_restriction_never_admits_its_traffic(
+        at in any::<prop::sample::Index>(),
+        typed in "[a-zA-Z0-9 ,.:+-]?",
+    ) {
+        let mut line = "IN DROP -source 203.0.113.9 -p tcp -dport 8080".to_owned();
+        let at = at.index(line.len());
+        line.replace_range(at..=at, &typed);
+        let text = format!("[OPTIONS]\nenable: 1\n[RULES]\n{line}\nIN ACCEPT\n");
+        let compiled = compile(&text, &text);
+        let packet = Packet {
+            source: [203, 0, 113, 9].into(),
+            destination: [10, 0, 0, 1].into(),
+            protocol: TCP,
+            source_port: 50_000,
+            port: 8080,
+            interface: String::new(),
+        };
+        let is_invalid = compiled.problems.iter().any(|problem| !problem.is_warning);
+        for to in [Place::Host, Place::Guest { vmid: 100, nic: 0 }].into_iter().filter(|_| is_invalid) {
+            let action = compiled.rules.simulate(Place::Outside, to, &packet).pop().map(|step| step.action);
+            prop_assert_eq!(action, Some(Policy::Drop), "{:?}", line);
+        }
     }
 
     #[test]

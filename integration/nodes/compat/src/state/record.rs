@@ -209,7 +209,7 @@ async fn configure_firewall(lab: &Lab) {
     cli::put(node, "nodes/hp1/host.fw", &rule(HOST_FIREWALL_PORT)).await;
     let accepted = nodes::path(node, "var/lib/quorate/filterd/accepted.json");
     until_prints(node, &format!("cat {}", accepted.display()), HOST_FIREWALL_PORT).await;
-    cli::put(node, "nodes/hp1/host.fw", "[RULES]\nIN NONSENSE\n").await;
+    cli::put_by_rename(node, "nodes/hp1/host.fw", "[RULES]\nIN NONSENSE\n").await;
     lab.settled(&lab.all()).await;
 }
 

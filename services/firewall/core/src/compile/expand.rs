@@ -17,6 +17,8 @@ pub(super) struct Expand<'a> {
     pub(super) nic: Option<&'a str>,
     /// The prefix of log lines.
     pub(super) log: &'a str,
+    /// The rules that precede a substitute for all remote addresses, so that an invalid line does not lock out the administrators.
+    pub(super) spared: &'a [ruleset::Rule],
 }
 
 impl Expand<'_> {
@@ -56,10 +58,15 @@ impl Expand<'_> {
             made.log = rule.log.map(|level| (level, format!("{} {action:?}:", self.log)));
             made
         };
+        let remote = if *direction == Direction::Out { &line.destination } else { &line.source };
+        let mut rules =
+            if rule.is_substitute && remote.is_none() { self.spared.to_vec() } else { Vec::new() };
         if services.is_empty() {
-            return vec![make(own_services(rule))];
+            rules.push(make(own_services(rule)));
+        } else {
+            rules.extend(services.iter().filter_map(|service| of_macro(rule, service)).map(make));
         }
-        services.iter().filter_map(|service| of_macro(rule, service)).map(make).collect()
+        rules
     }
 }
 

@@ -83,7 +83,7 @@ impl Maker<'_> {
         let name = format!("net{}", nic.number);
         let list = |direction, way: &str| {
             let log = format!("quorate {vmid} {name} {way}");
-            (Expand { direction, nic: Some(&name), log: &log }.list(self.list), log)
+            (Expand { direction, nic: Some(&name), log: &log, spared: &[] }.list(self.list), log)
         };
         let (sent, received) = (list(Direction::Out, "out"), list(Direction::In, "in"));
         let own_addresses = own_addresses(self.scope, options, nic);
@@ -98,7 +98,7 @@ impl Maker<'_> {
             ),
             received: chain(
                 [received_first(options), known(options)],
-                cluster.blacklist().into_iter().chain(received.0).collect(),
+                cluster.blacklist(&[]).into_iter().chain(received.0).collect(),
                 policy("policy_in", options.policy_in, options.log_in, &received.1),
             ),
         }

@@ -129,8 +129,8 @@ impl Maker<'_> {
         rules
     }
 
-    fn written(&self, direction: Direction, log: &str) -> Chain {
-        let expand = Expand { direction, nic: None, log };
+    fn written(&self, direction: Direction, log: &str, spared: &[Rule]) -> Chain {
+        let expand = Expand { direction, nic: None, log, spared };
         self.written.into_iter().flatten().flat_map(|list| expand.list(list)).collect()
     }
 
@@ -152,10 +152,11 @@ impl Maker<'_> {
         rules.extend(self.cluster_lives(Test::Source));
         rules.extend(self.known(self.options.allow_invalid));
         rules.extend(dhcp(Direction::In));
-        rules.extend(self.cluster.blacklist());
+        let administration = self.administration(Test::Source);
+        rules.extend(self.cluster.blacklist(&administration));
         rules.extend(self.nonsense());
-        rules.extend(self.written(Direction::In, "quorate in"));
-        rules.extend(self.administration(Test::Source));
+        rules.extend(self.written(Direction::In, "quorate in", &administration));
+        rules.extend(administration);
         // Without the written rules, ACCEPT would let in what they drop.
         let policy_in = if self.written.is_some() { self.cluster.options.policy_in } else { Policy::Drop };
         rules.extend(policy("policy_in", policy_in, self.options.log_in, "quorate in"));
@@ -172,8 +173,9 @@ impl Maker<'_> {
         }
         rules.extend(self.known(true));
         rules.extend(dhcp(Direction::Out));
-        rules.extend(self.written(Direction::Out, "quorate out"));
-        rules.extend(self.administration(Test::Destination));
+        let administration = self.administration(Test::Destination);
+        rules.extend(self.written(Direction::Out, "quorate out", &administration));
+        rules.extend(administration);
         rules.extend(policy(
             "policy_out",
             self.cluster.options.policy_out,
@@ -185,8 +187,8 @@ impl Maker<'_> {
 
     fn forward(&self) -> Chain {
         let mut rules = established();
-        rules.extend(self.cluster.blacklist());
-        rules.extend(self.written(Direction::Forward, "quorate forward"));
+        rules.extend(self.cluster.blacklist(&[]));
+        rules.extend(self.written(Direction::Forward, "quorate forward", &[]));
         let log = self.options.log_forward;
         rules.extend(policy("policy_forward", self.cluster.options.policy_forward, log, "quorate forward"));
         rules

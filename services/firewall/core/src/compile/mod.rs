@@ -1,7 +1,7 @@
 //! From files and facts to rules.
 //!
 //! The node's rules and those of each guest are made apart, each from `cluster.fw` and its own file: a mistake in one guest's file
-//! is nobody else's. Compiling never fails: invalid lines are skipped, and a file past the limits of [`budget`] blocks traffic.
+//! is nobody else's. Compiling never fails: an invalid line admits nothing, and a file past the limits of [`budget`] blocks traffic.
 
 pub mod budget;
 mod expand;
@@ -121,11 +121,16 @@ impl Cluster {
         self.scope.sets[MANAGEMENT].clone()
     }
 
-    /// Drops what comes from the set `blacklist`.
-    fn blacklist(&self) -> Option<ruleset::Rule> {
+    /// Drops what comes from the set `blacklist`. If that has an invalid line, it then drops all that is not `spared`.
+    fn blacklist(&self, spared: &[ruleset::Rule]) -> Chain {
         let set = &self.scope.sets[BLACKLIST];
         let drop = || ruleset::Rule::new(Policy::Drop, "IP set blacklist", [Test::Source(set.clone())]);
-        (!set.is_empty()).then(drop)
+        let mut rules: Chain = (!set.is_empty()).then(drop).into_iter().collect();
+        if self.scope.incomplete.contains(BLACKLIST) {
+            rules.extend_from_slice(spared);
+            rules.push(ruleset::Rule::new(Policy::Drop, "invalid line in IP set blacklist", []));
+        }
+        rules
     }
 }
 

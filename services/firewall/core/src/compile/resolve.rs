@@ -1,12 +1,18 @@
 //! Resolves aliases, sets and groups. Each is resolved once, in the file that defines it, and shared by the rules that use it.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use super::budget::{Budget, RANGES_PER_RULE};
 use crate::{
     address::{Addresses, Family},
     facts::Facts,
-    file::{AddressWord, File, Line, Policy, Reason, Rule, RuleKind, SKIPPED, SKIPPED_RESTRICTION},
+    file::{
+        AddressWord, DROPPED, File, Line, Place, Policy, Reason, Rule, RuleKind, SET_INCOMPLETE, SKIPPED,
+        substitutes,
+    },
     problem::Problems,
 };
 
@@ -21,7 +27,10 @@ pub(super) const LOCAL_NETWORK: &str = "local_network";
 #[derive(Debug, Clone, Default)]
 pub(super) struct Scope {
     pub(super) aliases: BTreeMap<String, Arc<Addresses>>,
+    /// The addresses that are certainly in each set.
     pub(super) sets: BTreeMap<String, Arc<Addresses>>,
+    /// The sets with an invalid line, which may have been meant to contain any address.
+    pub(super) incomplete: BTreeSet<String>,
 }
 
 impl Scope {
@@ -30,7 +39,7 @@ impl Scope {
         let mut scope = Self::with_aliases(file);
         let detected = || Arc::new(facts.local_network.clone());
         let local = Addresses::clone(scope.aliases.entry(LOCAL_NETWORK.to_owned()).or_insert_with(detected));
-        scope.sets = Names { cluster: &scope, guest: None }.sets(file, problems);
+        (scope.sets, scope.incomplete) = Names { cluster: &scope, guest: None }.sets(file, problems);
         scope.sets.entry(BLACKLIST.to_owned()).or_default();
         let management = scope.sets.entry(MANAGEMENT.to_owned()).or_default();
         let all = [Addresses::clone(management), local, facts.member_addresses()];
@@ -41,14 +50,14 @@ impl Scope {
     /// The names of a guest's file.
     pub(super) fn of_guest(file: &File, cluster: &Self, problems: &mut Problems) -> Self {
         let mut scope = Self::with_aliases(file);
-        scope.sets = Names { cluster, guest: Some(&scope) }.sets(file, problems);
+        (scope.sets, scope.incomplete) = Names { cluster, guest: Some(&scope) }.sets(file, problems);
         scope
     }
 
     fn with_aliases(file: &File) -> Self {
         let aliases =
             file.aliases.iter().map(|(name, addresses)| (name.clone(), Arc::new(addresses.clone())));
-        Self { aliases: aliases.collect(), sets: BTreeMap::new() }
+        Self { aliases: aliases.collect(), ..Self::default() }
     }
 }
 
@@ -87,7 +96,7 @@ pub(super) struct Names<'a> {
 }
 
 impl Names<'_> {
-    /// Resolves a section. Invalid rules are reported and skipped.
+    /// Resolves a section. An invalid rule is reported. It is skipped if it accepts traffic, and otherwise drops all that it may cover.
     ///
     /// # Errors
     /// [`Reason::TooManyRules`].
@@ -108,14 +117,41 @@ impl Names<'_> {
                 }
                 Err(reason @ Reason::TooManyRules(_)) => return Err(reason),
                 Err(reason) => {
-                    let accepts = matches!(line.content.kind, RuleKind::Plain { action: Policy::Accept, .. });
-                    let effect = if accepts { SKIPPED } else { SKIPPED_RESTRICTION };
+                    let is_skipped = accepts(&line.content) || reason == Reason::NoFamily;
+                    let effect = if is_skipped { SKIPPED } else { DROPPED };
                     problems.push(file.problem(line.number, &reason).with_effect(effect));
+                    for content in if is_skipped { Vec::new() } else { self.widened(&line.content) } {
+                        let resolved =
+                            self.rule(file, &Line { number: line.number, content }, groups, budget)?;
+                        list.weight = list.weight.saturating_add(weight(&resolved));
+                        list.rules.push(resolved);
+                    }
                     list.is_partial = true;
                 }
             }
         }
         Ok(list)
+    }
+
+    /// The substitutes of a restriction with an unknown name: any address in place of a list, and any rule in place of a group.
+    fn widened(&self, rule: &Rule) -> Vec<Rule> {
+        if let RuleKind::Group(_) = rule.kind {
+            let all = substitutes(Place::Group, "DROP").into_iter();
+            return all.map(|any| Rule { interface: rule.interface.clone(), ..any }).collect();
+        }
+        let known = |words: &[AddressWord]| {
+            if words.iter().all(|word| self.word(word).is_ok()) { words.to_vec() } else { Vec::new() }
+        };
+        let (source, destination) = (known(&rule.source), known(&rule.destination));
+        vec![Rule { source, destination, is_substitute: true, ..rule.clone() }]
+    }
+
+    /// Whether a word names a set with an invalid line.
+    fn is_incomplete(&self, word: &AddressWord) -> bool {
+        let AddressWord::Set(name) = word else { return false };
+        let mut scopes = self.scopes(name.is_clusters.or((name.name == MANAGEMENT).then_some(true)));
+        let scope = scopes.find(|scope| scope.sets.contains_key(&name.name));
+        scope.is_some_and(|scope| scope.incomplete.contains(&name.name))
     }
 
     fn rule(
@@ -125,7 +161,13 @@ impl Names<'_> {
         groups: &Groups,
         budget: &mut Budget,
     ) -> Result<Resolved, Reason> {
-        let rule = &line.content;
+        let mut rule = line.content.clone();
+        for words in [&mut rule.source, &mut rule.destination] {
+            if !accepts(&line.content) && words.iter().any(|word| self.is_incomplete(word)) {
+                words.clear();
+                rule.is_substitute = true;
+            }
+        }
         let group = match &rule.kind {
             RuleKind::Plain { .. } => None,
             RuleKind::Group(group) => {
@@ -142,7 +184,7 @@ impl Names<'_> {
             }
         }
         let origin = format!("{}:{}", file.path, line.number);
-        Ok(Resolved { rule: rule.clone(), origin, source, destination, group })
+        Ok(Resolved { rule, origin, source, destination, group })
     }
 
     /// The union of a list; `None` for an empty list, which matches any address.
@@ -182,24 +224,38 @@ impl Names<'_> {
         guest.into_iter().chain((is_clusters != Some(false)).then_some(self.cluster))
     }
 
-    /// Every set of a file, used or not: its members without its exceptions.
-    fn sets(&self, file: &File, problems: &mut Problems) -> BTreeMap<String, Arc<Addresses>> {
-        let mut union = |lines: &[Line<AddressWord>], effect: &str| -> Addresses {
+    /// Every set of a file, used or not: its members without its exceptions. Also returns the names of the incomplete ones.
+    fn sets(
+        &self,
+        file: &File,
+        problems: &mut Problems,
+    ) -> (BTreeMap<String, Arc<Addresses>>, BTreeSet<String>) {
+        let mut union = |lines: &[Line<AddressWord>], mut has_invalid: bool| -> (Addresses, bool) {
             let resolve = |line: &Line<AddressWord>| match self.word(&line.content) {
                 Ok(addresses) => Some(Arc::unwrap_or_clone(addresses)),
                 Err(reason) => {
-                    problems.push(file.problem(line.number, &reason).with_effect(effect));
+                    problems.push(file.problem(line.number, &reason).with_effect(SET_INCOMPLETE));
+                    has_invalid = true;
                     None
                 }
             };
-            lines.iter().filter_map(resolve).collect()
+            let addresses = lines.iter().filter_map(resolve).collect();
+            (addresses, has_invalid)
         };
-        let sets = file.ipsets.iter().map(|(name, set)| {
-            let members = union(&set.members, SKIPPED);
-            (name.clone(), Arc::new(members.without(&union(&set.except, SKIPPED_RESTRICTION))))
-        });
-        sets.collect()
+        let (mut sets, mut incomplete) = (BTreeMap::new(), BTreeSet::new());
+        for (name, set) in &file.ipsets {
+            let (members, lacks_member) = union(&set.members, set.has_invalid_member);
+            let (except, lacks_exception) = union(&set.except, set.has_invalid_exception);
+            let certain = if lacks_exception { Addresses::default() } else { members.without(&except) };
+            sets.insert(name.clone(), Arc::new(certain));
+            incomplete.extend((lacks_member || lacks_exception).then(|| name.clone()));
+        }
+        (sets, incomplete)
     }
+}
+
+fn accepts(rule: &Rule) -> bool {
+    matches!(rule.kind, RuleKind::Plain { action: Policy::Accept, .. })
 }
 
 /// How many rules a line expands to. Port lists are copied into each of them; address lists are shared.

@@ -14,7 +14,7 @@ pub mod macros;
 pub mod problem;
 pub mod service;
 
-pub use file::{decode, is_guest_enabled};
+pub use file::{added_error, decode, is_guest_enabled};
 
 /// Path of the cluster-wide firewall file in the config store.
 pub const CLUSTER_FILE: &str = "firewall/cluster.fw";

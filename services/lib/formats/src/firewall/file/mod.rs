@@ -11,18 +11,21 @@
 //! IN SSH(ACCEPT) -source +management   # a comment
 //! ```
 //!
-//! Names are case-insensitive. Reading never fails: a [`File`] holds the valid lines and a list of the others.
+//! Names are case-insensitive. Reading never fails: a [`File`] holds the valid lines, [`substitutes`] for invalid
+//! restrictions, and a list of the errors.
 
 mod options;
 mod read;
 mod rule;
+mod substitute;
 mod text;
 
 use std::collections::BTreeMap;
 
 pub use options::{ClusterOptions, GuestOptions, HostOptions, LogLevel, Options, Policy, RateLimit};
-pub use read::{SKIPPED, SKIPPED_RESTRICTION, is_header};
+pub use read::{DROPPED, SET_INCOMPLETE, SKIPPED, is_header};
 pub use rule::{Action, AddressWord, Direction, Group, Place, Rule, RuleKind};
+pub use substitute::substitutes;
 pub use text::{content, decode};
 
 use crate::firewall::address::{AddressError, Addresses};
@@ -41,6 +44,17 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// The kind of the file at a path in the config store; `None` if it is no firewall file.
+    #[must_use]
+    pub fn of(path: &str) -> Option<Self> {
+        match path.split('/').collect::<Vec<_>>()[..] {
+            ["firewall", "cluster.fw"] => Some(Self::Cluster),
+            ["nodes", _, "host.fw"] => Some(Self::Host),
+            ["firewall", name] => name.strip_suffix(".fw")?.parse::<u32>().ok().map(|_| Self::Guest),
+            _ => None,
+        }
+    }
+
     /// The support table of its options.
     #[must_use]
     pub fn schema(self) -> &'static crate::settings::Schema {
@@ -172,6 +186,10 @@ pub struct IpSet {
     pub members: Vec<Line<AddressWord>>,
     /// The exceptions: lines that begin with `!`.
     pub except: Vec<Line<AddressWord>>,
+    /// A member is invalid, so the set may lack any address.
+    pub has_invalid_member: bool,
+    /// An exception is invalid, so any member may be excepted.
+    pub has_invalid_exception: bool,
 }
 
 /// A parsed file.
@@ -225,6 +243,25 @@ impl File {
 pub fn is_guest_enabled(cluster: &str, guest: &str) -> bool {
     GuestOptions::from(&File::parse(Kind::Guest, "", guest).options).enable
         && ClusterOptions::from(&File::parse(Kind::Cluster, "", cluster).options).enable
+}
+
+/// The first invalid line of `written` that `stored` lacks, if `path` is a firewall file. Names are not resolved, because another file
+/// may define them later.
+#[must_use]
+pub fn added_error(path: &str, stored: &[u8], written: &[u8]) -> Option<Problem> {
+    let kind = Kind::of(path)?;
+    let errors = |bytes: &[u8]| -> Vec<(String, Problem)> {
+        let text = decode(bytes);
+        let lines: Vec<&str> = crate::syntax::text::lines(&text).collect();
+        let line =
+            |problem: &Problem| lines.get(problem.line.wrapping_sub(1)).map(|line| content(line).to_owned());
+        let all =
+            File::parse(kind, path, &text).problems.list().into_iter().filter(|problem| !problem.is_warning);
+        all.map(|problem| (line(&problem).unwrap_or_default(), problem)).collect()
+    };
+    let known = errors(stored);
+    let added = errors(written).into_iter().find(|(line, _)| known.iter().all(|(old, _)| old != line));
+    added.map(|(_, problem)| problem.with_effect(""))
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Reads a file line by line. An invalid line is reported and skipped; it never switches filtering off.
+//! Reads a file line by line. An invalid line is reported, and never admits traffic that it may have been meant to block.
 
 use std::collections::BTreeMap;
 
-use super::{AddressWord, File, Kind, Line, Place, Problem, Reason, Rule, rule, text::content};
+use super::{AddressWord, File, Kind, Line, Place, Problem, Reason, Rule, rule, substitute, text::content};
 use crate::{
     firewall::address::Addresses,
     syntax::text::{has_bare_cr, lines},
@@ -10,8 +10,10 @@ use crate::{
 
 /// The effect of most errors.
 pub const SKIPPED: &str = "line skipped";
-/// The effect of an error in a rule or an exception that restricts traffic.
-pub const SKIPPED_RESTRICTION: &str = "line skipped: traffic that it should block may pass";
+/// The effect of an error in a rule that may restrict traffic.
+pub const DROPPED: &str = "all traffic that the rule may cover is dropped";
+/// The effect of an error in an IP set.
+pub const SET_INCOMPLETE: &str = "rules that block this set apply to all addresses";
 
 /// The section that the next line belongs to.
 enum Section {
@@ -61,15 +63,20 @@ pub fn is_header(line: &str) -> bool {
 impl Reader<'_> {
     /// Reports a line that an editor may show as several. The text behind a CR can only make the options more restrictive.
     fn bare_cr(&mut self, raw: &str, number: usize) {
-        let mut closed = BTreeMap::new();
+        let (mut closed, mut is_dropped) = (BTreeMap::new(), false);
         let is_skipped = has_bare_cr(content(raw));
         for part in raw.split('\r').map(content).skip(usize::from(!is_skipped)) {
             closed.extend(self.file.options.fail_closed(part));
+            is_dropped |= self.substitute(part, number);
             if is_skipped && is_header(part) {
                 self.section = Section::Unknown;
             }
         }
-        let skipped = if is_skipped { SKIPPED_RESTRICTION } else { "the text after it is read as a comment" };
+        let skipped = match (is_dropped, is_skipped) {
+            (true, _) => DROPPED,
+            (false, true) => SKIPPED,
+            (false, false) => "the text after it is read as a comment",
+        };
         let closed = closed.iter().map(|(key, value)| format!("'{key}: {value}' applies"));
         let effects: Vec<String> = std::iter::once(skipped.to_owned()).chain(closed).collect();
         self.report(number, &Reason::BareCr, effects.join("; "));
@@ -80,16 +87,39 @@ impl Reader<'_> {
         self.file.problems.push(problem);
     }
 
-    fn skip(&mut self, line: &str, number: usize, reason: &Reason) {
-        let is_restriction = || {
-            let upper = line.to_ascii_uppercase();
-            let has_word = ["DROP", "REJECT", "GROUP"].iter().any(|word| upper.contains(word));
-            line.starts_with('!') || has_word && !line.starts_with('|')
+    /// Adds the substitutes of an invalid line, and returns whether it has any. A rule below a wrong header counts for `[RULES]`.
+    fn substitute(&mut self, line: &str, number: usize) -> bool {
+        let own = if self.kind == Kind::Guest { Place::Guest } else { Place::Host };
+        let (place, list) = match &self.section {
+            Section::Group(name) => {
+                (Place::Group, self.file.groups.get_mut(name).expect("its header was read"))
+            }
+            Section::Rules => (own, &mut self.file.rules),
+            _ if substitute::direction(line).is_some() => (own, &mut self.file.rules),
+            _ => return false,
         };
-        let effect = match self.file.options.fail_closed(line) {
-            Some((key, value)) => format!("'{key}: {value}' applies"),
-            None if is_restriction() => SKIPPED_RESTRICTION.to_owned(),
-            None => SKIPPED.to_owned(),
+        let (rules, before) = (substitute::substitutes(place, line), list.len());
+        list.extend(rules.into_iter().map(|content| Line { number, content }));
+        list.len() > before
+    }
+
+    fn skip(&mut self, line: &str, number: usize, reason: &Reason) {
+        let effect = if let Some((key, value)) = self.file.options.fail_closed(line) {
+            format!("'{key}: {value}' applies")
+        } else if self.substitute(line, number) {
+            DROPPED.to_owned()
+        } else if let Section::IpSet(name) = &self.section
+            && substitute::direction(line).is_none()
+        {
+            let set = self.file.ipsets.get_mut(name).expect("its header was read");
+            *if line.starts_with('!') {
+                &mut set.has_invalid_exception
+            } else {
+                &mut set.has_invalid_member
+            } = true;
+            SET_INCOMPLETE.to_owned()
+        } else {
+            SKIPPED.to_owned()
         };
         self.report(number, reason, effect);
     }

@@ -87,6 +87,8 @@ pub enum RuleKind {
 pub struct Rule {
     /// Not disabled by a leading `|`.
     pub is_enabled: bool,
+    /// It stands in for an invalid line, and may cover more than that line was meant to.
+    pub is_substitute: bool,
     /// The kind of rule.
     pub kind: RuleKind,
     /// `-i`: an interface of the node, or `net0` of a guest.
@@ -157,6 +159,7 @@ impl Rule {
         let kind = kind(place, words.next().unwrap_or_default(), words.next())?;
         let mut rule = Self {
             is_enabled,
+            is_substitute: false,
             kind,
             interface: None,
             source: Vec::new(),

@@ -136,7 +136,7 @@ fn a_file_reads_the_same_however_an_editor_saved_it() {
 #[test]
 fn a_cr_inside_a_line_is_an_error_and_opens_nothing() {
     let error = |line| [format!("x.fw:{line}: {}", crate::syntax::text::BARE_CR)];
-    for (line, rules) in [("IN DROP # a\rIN ACCEPT", 1), ("IN DROP\rIN ACCEPT", 0), ("#\rIN ACCEPT", 0)] {
+    for (line, rules) in [("IN DROP # a\rIN ACCEPT", 1), ("IN DROP\rIN ACCEPT", 1), ("#\rIN ACCEPT", 0)] {
         let text = format!("[RULES]\n{line}\n");
         assert_eq!(problems(Kind::Guest, &text), error(2), "{line:?}");
         assert_eq!(File::parse(Kind::Guest, "x.fw", &text).rules.len(), rules, "{line:?}");
@@ -186,6 +186,17 @@ fn an_unreadable_enable_line_enables_the_firewall() {
     ] {
         assert!(!is_on(text), "{text}");
     }
+}
+
+#[test]
+fn a_write_may_keep_an_invalid_line_but_not_add_one() {
+    let added =
+        |path, written: &str| added_error(path, b"[RULES]\nIN x\n", written.as_bytes()).map(|it| it.line);
+    for path in ["firewall/cluster.fw", "firewall/100.fw", "nodes/a/host.fw"] {
+        assert_eq!(added(path, "[RULES]\nIN DROP -source later\nIN x\n"), None);
+        assert_eq!(added(path, "[RULES]\nIN x\nIN DROP -p tcp -dprot 80\n"), Some(3));
+    }
+    assert_eq!(added("firewall/100.fw.new", "IN y\n"), None);
 }
 
 proptest! {
