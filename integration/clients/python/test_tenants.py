@@ -79,6 +79,7 @@ class Tenants(unittest.TestCase):
         self.upload("ops", "a.yml")
         snippet = "user=local:snippets/a.yml"
         self.call("dev POST qemu", vmid=100, pool="dev", cipassword="hunter2", ide2="local:cloudinit")
+        self.assertNotIn("password:", self.call("ops GET qemu/100/cloudinit/dump?type=user"))
         self.call("dev PUT qemu/100/config", "^403.*Datastore.Allocate", cicustom=snippet)
         self.call("ops PUT qemu/100/config", "^403", cicustom="user=local:snippets/hook.sh")
         self.call("ops PUT qemu/100/config", cicustom=snippet)

@@ -9,9 +9,12 @@
 mod content;
 mod paths;
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use config_store_core::{ConfigPath, Entry, Expect, Operation, OperationError, Transaction, Tree};
 use quorate_daemon::caller;
+use quorate_formats::credentials::secrets;
 use quorate_proto::config::v1::Change;
 use quorate_types::GuestKind;
 use tonic::Request;
@@ -86,6 +89,16 @@ impl Access {
     /// [`Self::sees`] for the path in a response.
     pub(crate) fn sees_text(self, path: &str) -> bool {
         self == Self::Full || path.parse().is_ok_and(|path| !is_secret(&path))
+    }
+
+    /// The content of a file as this caller may read it.
+    pub(crate) fn content(self, path: &ConfigPath, content: Bytes) -> Bytes {
+        if self == Self::Public
+            && let Cow::Owned(masked) = secrets::masked(path.as_str(), &content)
+        {
+            return masked.into();
+        }
+        content
     }
 
     /// A change as this caller's watch reports it. A rename across the boundary looks like a write or a deletion.
@@ -164,8 +177,12 @@ fn authorize_session(
     match &operation {
         Operation::Check { .. } => {}
         Operation::Put { path, expect, content } => {
-            let expect = authorize_put(path, *expect, content, &current(path))?;
-            return Ok(Operation::Put { path: path.clone(), expect, content: content.clone() });
+            let current = current(path);
+            let stored = current.file.as_ref().map_or(&[][..], |(_, _, stored)| stored);
+            let content = secrets::unmasked(path.as_str(), content, stored);
+            let content = Bytes::from(content.map_err(|stray| denied(path, stray.to_string()))?.into_owned());
+            let expect = authorize_put(path, *expect, &content, &current)?;
+            return Ok(Operation::Put { path: path.clone(), expect, content });
         }
         Operation::Mkdir { path } if is_writable_directory(path) => {}
         Operation::Mkdir { path } => {

@@ -195,7 +195,7 @@ impl ConfigService for Grpc {
             self.replica.barrier(deadline).await?;
         }
         let (entry, content) = read::get(&self.view.tree(), &path)?;
-        Ok(Response::new(GetResponse { entry: Some(entry), content }))
+        Ok(Response::new(GetResponse { entry: Some(entry), content: access.content(&path, content) }))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

@@ -117,6 +117,7 @@ impl HistoryService for HistoryGrpc {
             None => None,
         };
         let content = content.ok_or(Error::VersionNotKept { path, version: found.version })?;
+        let content = access.content(&found.path, content);
         Ok(Response::new(GetVersionResponse { version: Some(redacted(&found, access)), content }))
     }
 

@@ -288,3 +288,15 @@ fn paths_shadowed_by_the_mount_are_rejected() {
         assert!(verdict(fine.clone()).is_ok(), "{fine:?}");
     }
 }
+
+#[test]
+fn a_session_reads_no_password_and_keeps_it_when_it_writes_the_file_back() {
+    let file = "nodes/hp1/qemu-server/100.conf";
+    let (path, stored) = (file.parse().unwrap(), Bytes::from_static(b"cipassword: hunter2\n"));
+    assert_eq!(Access::Full.content(&path, stored.clone()), stored);
+    assert_eq!(Access::Public.content(&path, stored.clone()), "cipassword: **********\n");
+
+    let current = |_: &ConfigPath| Current { file: Some((1, [0; 32], stored.clone())), ..Current::default() };
+    let written = Access::Public.authorize(put(file, "cipassword: **********\ncores: 2\n"), current);
+    assert_eq!(written.unwrap(), put(file, "cipassword: hunter2\ncores: 2\n"));
+}

@@ -8,6 +8,8 @@ use quorate_formats::{
         AccessControl, Permissions,
         Privilege::{PermissionsModify, RealmAllocate, SysAccessNetwork, SysAudit, SysModify},
     },
+    credentials::secrets,
+    paths::DOMAINS_CFG,
     settings::excerpt,
     syntax::section::{self, Section, SectionConfig},
     users::owner,
@@ -226,8 +228,8 @@ pub(super) async fn get(
     actor: &Actor,
     request: api::GetRealmRequest,
 ) -> Result<api::GetRealmResponse, Error> {
-    let domains = content(logins.node.store.get(quorate_formats::paths::DOMAINS_CFG).await?);
-    let realms = Realms::parse(&domains);
+    let domains = content(logins.node.store.get(DOMAINS_CFG).await?);
+    let realms = Realms::parse(&secrets::masked(DOMAINS_CFG, &domains));
     let realm = existing(&realms, &request.id)?;
     let mut response = api::GetRealmResponse { realm: Some(realms.wire(realm)), ..Default::default() };
     if actor.has_any(&realm_path(&request.id), &[RealmAllocate, SysAudit]) {

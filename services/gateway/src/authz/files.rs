@@ -64,7 +64,7 @@ pub(super) fn visibility(path: &str) -> Option<Condition> {
 
 pub(super) fn read(path: &str, required: &mut Requirements) {
     required.add(visibility(path).unwrap_or_else(|| Condition::on("/", &[SysAudit])));
-    // The file has the hash of `cipassword`, which GuestService masks.
+    // The file has `cipassword`, which the configd of release 0.2.1 does not mask.
     if let Object::GuestConfig(vmid) = Object::of(path) {
         required.add(Condition::on(guest_path(vmid), &[VmConfigCloudinit]).or("/", &[SysAudit]));
     }

@@ -550,7 +550,7 @@ fn guest_services() -> Services {
                 each("GetConfig GetStatus ListSnapshots ListCloudInitKeys", audit_guest),
                 each("CreateSnapshot", || by_request(Manage, "`VM.Snapshot` on the guest", guests::snapshot)),
                 each("DeleteSnapshot", || guest(Manage, &[VmSnapshot])),
-                // guestd hides the password by the name of the caller, which does not show that a session is read-only.
+                // guestd hides the snippets by the name of the caller, which does not show that a session is read-only.
                 each("DumpCloudInit", || guest(Manage, &[VmAudit, VmConfigCloudinit])),
                 each("UpdateCloudInit", || guest(Manage, &[VmConfigCloudinit])),
                 each("Console", || guest(Manage, &[VmConsole])),

@@ -3,7 +3,7 @@
 use quorate_daemon::status;
 use quorate_formats::{
     access::{AccessControl, Permissions, Privilege},
-    guest::{VmConfig, cloud_init::PASSWORD},
+    guest::VmConfig,
     users::USER_CFG,
 };
 use quorate_types::{Reason, Vmid};
@@ -44,8 +44,8 @@ pub(crate) async fn check_space(guests: &Guests, storage: &str) -> Result<(), Er
     Err(missing("the default storage", &path, privilege, "name another storage in the request"))
 }
 
-/// Removes the password and the snippets from a configuration, unless `caller` may change them.
-pub(crate) async fn hide_cloud_init_secrets(
+/// Removes the snippets from a configuration, unless `caller` may change them.
+pub(crate) async fn hide_snippets(
     guests: &Guests,
     caller: &str,
     vmid: Vmid,
@@ -53,7 +53,6 @@ pub(crate) async fn hide_cloud_init_secrets(
 ) -> Result<(), Error> {
     let user = quorate_task::Origin::user(caller, None);
     if !of(guests, &user).await?.has(&format!("/vms/{vmid}"), Privilege::VmConfigCloudinit) {
-        config.remove(PASSWORD);
         config.remove("cicustom");
     }
     Ok(())

@@ -366,7 +366,10 @@ impl GuestService for Service {
         let mut config = self.guests.load_vm_config(vmid).await?.config;
         apply_pending(&mut config);
         let caller = quorate_daemon::caller::of(&request);
-        crate::checks::privileges::hide_cloud_init_secrets(&self.guests, &caller, vmid, &mut config).await?;
+        if !quorate_daemon::caller::sees_private(&request) {
+            config.remove(quorate_formats::guest::cloud_init::PASSWORD);
+        }
+        crate::checks::privileges::hide_snippets(&self.guests, &caller, vmid, &mut config).await?;
         let data = cloud_init_data(&self.guests, vmid, &config).await?;
         Ok(Response::new(api::DumpCloudInitResponse {
             user_data: data.user.into(),

@@ -1,13 +1,7 @@
 //! `GetConfig`: a guest's configuration as callers see it.
 
 use bytes::Bytes;
-use quorate_formats::{
-    guest::{
-        VmConfig,
-        cloud_init::{MASK, PASSWORD},
-    },
-    syntax::text,
-};
+use quorate_formats::{credentials::secrets, guest::VmConfig};
 use quorate_proto::guest::v1::{ConfigEntry, GetConfigRequest, GetConfigResponse};
 use quorate_types::Vmid;
 
@@ -66,15 +60,7 @@ fn entries(mut config: VmConfig) -> Vec<ConfigEntry> {
 
 /// A file with the password masked in every section.
 pub(crate) fn masked(file: Bytes) -> Bytes {
-    let content = String::from_utf8_lossy(&file);
-    if !content.contains(PASSWORD) {
-        return file.clone();
-    }
-    let mask = |line: &str| match line.split_once(':') {
-        Some((key, _)) if key.contains(PASSWORD) && !key.starts_with('#') => format!("{key}: {MASK}\n"),
-        _ => format!("{line}\n"),
-    };
-    text::lines(&content).map(mask).collect::<String>().into()
+    secrets::masked("", &file).into_owned().into()
 }
 
 #[cfg(test)]
