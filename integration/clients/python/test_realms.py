@@ -77,6 +77,7 @@ class Realms(unittest.TestCase):
         self.pveum(
             f"realm add {realm} --type ldap --server1 127.0.0.1 --port {self.directory.port} --base_dn {BASE}"
             f" --user_attr uid --bind_dn uid=reader,{BASE} --password --check-connection 1 {more}"
+            f" --capath {self.directory.ca}"
         )
 
     def needs_a_second_factor(self, user, log_in):

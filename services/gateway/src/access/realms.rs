@@ -73,6 +73,11 @@ fn changed(before: &Realm, changes: &BTreeMap<String, String>) -> Result<Realm, 
         realm.check_value(key, value).map_err(invalid)?;
         realm.settings.insert(key.clone(), value.to_owned());
     }
+    // A stored realm without a mode uses no TLS, so the default is written: into a new realm, and in place of a removed choice.
+    let has_mode = |realm: &Realm| realm.get("mode").or(realm.get("secure")).is_some();
+    if realm.kind.is_directory() && !has_mode(&realm) && (before.settings.is_empty() || has_mode(before)) {
+        realm.settings.insert("mode".to_owned(), "ldap+starttls".to_owned());
+    }
     realm.check().map_err(invalid)?;
     Ok(realm)
 }
@@ -302,4 +307,28 @@ pub(super) async fn delete(
     })
     .await?;
     Ok(api::DeleteRealmResponse {})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_gets_starttls_unless_it_has_always_had_no_mode_or_one_is_chosen() {
+        let change = |realm: &Realm, text: &str| {
+            let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
+            changed(realm, &pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()).unwrap()
+        };
+        let add = |more: &str| {
+            change(&Realm::new("corp", Kind::Ad), &format!("server1=dc domain=a.example {more}"))
+        };
+        assert_eq!(add("").get("mode"), Some("ldap+starttls"));
+        assert_eq!(add("mode=ldap").get("mode"), Some("ldap"));
+        assert_eq!(add("secure=1").get("mode"), None);
+        assert_eq!(change(&add("mode=ldaps"), "mode=").get("mode"), Some("ldap+starttls"));
+        assert_eq!(change(&add("secure=1"), "secure=").get("mode"), Some("ldap+starttls"));
+
+        let stored = Realms::parse(b"ad: corp\n\tserver1 dc\n\tdomain a.example\n");
+        assert_eq!(change(stored.get("corp").unwrap(), "comment=a").get("mode"), None);
+    }
 }

@@ -55,8 +55,13 @@ async fn open(realm: &Realm, server: &str) -> Result<Ldap, Failure> {
     let host = if server.contains(':') { format!("[{server}]") } else { server.to_owned() };
     let url = format!("{scheme}://{host}:{}", realm.get("port").unwrap_or(port));
     let (connection, mut ldap) = LdapConnAsync::with_settings(settings, &url).await.map_err(|error| {
-        let remedy =
-            if error.to_string().contains("UnknownIssuer") { "; set 'capath' to its CA" } else { "" };
+        let remedy = match &error {
+            LdapError::LdapResult { .. } => {
+                "; the server rejects StartTLS, so give it a certificate or set 'mode'"
+            }
+            _ if error.to_string().contains("UnknownIssuer") => "; set 'capath' to its CA",
+            _ => "",
+        };
         Failure::Unavailable(format!("{error}{remedy}"))
     })?;
     tokio::spawn(connection.drive());

@@ -35,6 +35,13 @@ const FILES: &[Row<'_>] = &[
         remedy: &[Manual("the remedy for each", "pveum user tfa delete di@pve --id w1")],
     },
     Row {
+        id: "REALM_UNENCRYPTED",
+        reason: "realm 'corp'",
+        node: 2,
+        fault: r"printf 'ad: corp\n\tserver1 127.0.0.1\n\tdomain example.org\n' | pvecm cfg put domains.cfg",
+        remedy: &[Manual("--mode ldap+starttls", "pveum realm modify corp --mode ldap+starttls")],
+    },
+    Row {
         id: "COROSYNC_CONF_WARNING",
         reason: "colour",
         node: 2,

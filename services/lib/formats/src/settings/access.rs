@@ -36,7 +36,7 @@ pub static DOMAINS: SectionSchema = SectionSchema {
         implemented(
             "mode",
             OneOf("ldap ldaps ldap+starttls"),
-            "the protocol; default ldap, which is not encrypted",
+            "the protocol; a new realm gets ldap+starttls, and a missing key means ldap, which is not encrypted",
         ),
         implemented("secure", Boolean, "the older form of 'mode ldaps'"),
         implemented("verify", Boolean, "verify the directory server's certificate; default 1"),

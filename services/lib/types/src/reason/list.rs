@@ -441,6 +441,7 @@ reasons! {
         MigrationStuck = "MIGRATION_STUCK": "A migration makes no progress, or its target cannot complete or undo it.",
         MtuDiffers = "MTU_DIFFERS": "The nodes have different MTUs on a link.",
         NameDiffers = "NAME_DIFFERS": "A node's name does not match corosync.conf.",
+        RealmUnencrypted = "REALM_UNENCRYPTED": "A realm sends passwords or its secret without TLS.",
         ReplicationJobFailed = "REPLICATION_JOB_FAILED": "A replication job has failed, is overdue, or cannot run.",
         RingNotRedundant = "RING_NOT_REDUNDANT": "The ring has only one link.",
         SettingsNotChecked = "SETTINGS_NOT_CHECKED": "The settings check failed or timed out; run it again.",
