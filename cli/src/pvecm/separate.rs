@@ -22,8 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Separate this node from its cluster without reinstalling it.
 ///
 /// The node becomes standalone: its guests keep running, and it keeps their configurations and all settings. The ring
-/// configuration and key, the certificates and the other nodes' directories are removed, after the whole config store has been
-/// backed up. The node can then create or join another cluster. If the command is interrupted, run it again to resume.
+/// configuration and key, the certificates, the secrets of API tokens and the other nodes' directories are removed, after the config
+/// store has been backed up without its private files. The node can then create or join another cluster. If the command is interrupted, run it again to resume.
 ///
 /// This is not the recommended procedure: if in doubt, remove the node and reinstall it. Two clusters must never share a storage,
 /// so give this node its own storage first. The command fails while guests of this node have disks on shared storage.
@@ -93,7 +93,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         None
     } else {
         let file = args.backup.unwrap_or_else(|| cfg::backup::before(client, "separation"));
-        cfg::backup::write(client, &file).await?;
+        cfg::backup::write_public(client, &file).await?;
         Some(file)
     };
     let done = if args.dry_run { plan } else { call(client, args.force, false).await? };
@@ -125,7 +125,7 @@ fn text(separated: &Separated) -> String {
         return format!("node '{node}' can be separated; nothing was changed. Steps:\n{steps}");
     }
     let copy = backup.as_ref().map_or_else(String::new, |file| {
-        format!("config store backup: {} (contains the cluster's private keys)\n", file.display())
+        format!("config store backup: {} (without private files)\n", file.display())
     });
     format!("node '{node}' has left cluster '{cluster}' and is now standalone\n{copy}")
 }

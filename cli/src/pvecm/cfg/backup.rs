@@ -54,12 +54,13 @@ pub(in crate::pvecm) fn before(client: &Client, change: &str) -> PathBuf {
     client.root().state_dir(&format!("before-{change}-{seconds}.tar"))
 }
 
-/// Writes a backup to a new file.
+/// Writes a backup to a new file, without `priv` directories and keys, for a node that must not keep its cluster's secrets.
 ///
 /// # Errors
 /// [`Error::Archive`], and configd's errors.
-pub(in crate::pvecm) async fn write(client: &Client, file: &Path) -> Result<(), Error> {
-    let (header, snapshot) = snapshot(client).await?;
+pub(in crate::pvecm) async fn write_public(client: &Client, file: &Path) -> Result<(), Error> {
+    let (header, mut snapshot) = snapshot(client).await?;
+    snapshot.retain(|path, _| !path.split('/').any(|name| name == "priv" || name.contains(".key")));
     archive::create(file, &header, &snapshot).map(drop).map_err(failed(file))
 }
 

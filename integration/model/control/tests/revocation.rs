@@ -132,3 +132,24 @@ async fn a_certificate_renewal_fails_no_call_and_ends_no_stream_of_a_node() {
         .await
         .unwrap();
 }
+
+#[tokio::test]
+async fn a_removal_invalidates_what_the_former_member_can_sign_and_names_the_tokens_that_it_knows() {
+    let (world, n1, _n2) = pair().await;
+    world.cluster_store.put("priv/token.cfg", "a@pve!old secret\na@pve!new sha256=00\n");
+    let page = super::ui::logged_in(&n1, Role::Administrator).await;
+    let call = async |page: &Page| {
+        ClusterServiceClient::new(page.channel.clone())
+            .get_node(page.request(GetNodeRequest {}))
+            .await
+            .map(drop)
+    };
+    call(&page).await.unwrap();
+
+    let request = RemoveNodeRequest { node: "n2".into(), force: true, validate_only: false };
+    let hints = n1.operator().remove_node(request).await.unwrap().into_inner().hints;
+
+    assert!(hints.iter().any(|hint| hint.ends_with("replace them: a@pve!old")), "{hints:?}");
+    assert_eq!(call(&page).await.unwrap_err().code(), Code::Unauthenticated);
+    call(&super::ui::logged_in(&n1, Role::Administrator).await).await.unwrap();
+}

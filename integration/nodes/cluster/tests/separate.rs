@@ -95,6 +95,12 @@ async fn a_separated_node_goes_on_alone_and_joins_another_cluster_with_nothing_o
     let copies: Vec<_> =
         copies.filter(|file| file.file_name().to_string_lossy().starts_with("before-sep")).collect();
     assert_eq!(copies.len(), 1, "a copy of the tree as it was");
+    let copy = String::from_utf8_lossy(&fs::read(copies[0].path()).expect("it is there")).into_owned();
+    assert!(copy.contains("tree/nodes/hp1/qemu-server/101.conf"), "the other nodes' guests are archived");
+    assert!(
+        !copy.contains("PRIVATE KEY") && !copy.contains("tree/priv"),
+        "the cluster's secrets are archived"
+    );
 
     // and the cluster goes on, and forgets it
     lab.settled(&[hp1, hp2]).await;

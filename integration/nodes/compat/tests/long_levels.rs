@@ -24,7 +24,7 @@ async fn the_level_follows_upgrades_and_a_downgrade_and_old_replicas_log_no_warn
     lab.form().await;
     let upgraded = lab.node(1).with_bin_dir(&new);
 
-    for (number, programs, level) in [(1, &new, 1), (2, &new, 1), (3, &new, 3), (2, &old, 1), (2, &new, 3)] {
+    for (number, programs, level) in [(1, &new, 1), (2, &new, 1), (3, &new, 4), (2, &old, 1), (2, &new, 4)] {
         let node = lab.node(number).with_bin_dir(programs);
         node.stop().await.expect("the daemons stop");
         node.start().await.expect("the daemons start");
@@ -35,7 +35,7 @@ async fn the_level_follows_upgrades_and_a_downgrade_and_old_replicas_log_no_warn
 
         until_prints(&upgraded, "pvecm cfg status", &format!("Cluster level:    {level}\n")).await;
         let status = replicas::status(&upgraded).await.expect("configd answers");
-        assert_eq!((status.local_level, status.level_note.is_empty()), (3, level == 3), "{status:?}");
+        assert_eq!((status.local_level, status.level_note.is_empty()), (4, level == 4), "{status:?}");
         if level == 1 {
             let said = put_domain_name(&upgraded).await;
             assert!(said.contains("a member may still run release 0.1.0"), "{said}");

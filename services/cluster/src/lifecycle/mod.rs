@@ -7,7 +7,7 @@
 //! | `join` | the joining node's side of a join |
 //! | `tokens`, `candidate`, `admit`, `promote`, `withdraw` | the member's side: validate, add without votes, promote, or roll back |
 //! | `replace` | the member's side for a reinstalled node |
-//! | `remove`, `rekey`, `removed` | removing another node, and rotating the ring key afterwards |
+//! | `remove`, `rekey`, `session_key`, `removed` | removing another node, and rotating the keys that it knows |
 //! | `separate`, `membership_check` | leaving a cluster; detecting this node's own removal |
 //! | `expected_votes`, `override_expiry`, `override_end` | overriding the expected votes; its default expiry; logging the end of that |
 //! | `file_override` | reporting a local corosync.conf that overrides the quorum |
@@ -47,6 +47,7 @@ pub mod removed;
 mod replace;
 pub mod separate;
 mod service;
+mod session_key;
 pub(crate) mod tasks;
 pub mod tokens;
 mod voting;

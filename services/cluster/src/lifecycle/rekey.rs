@@ -154,6 +154,8 @@ async fn try_catch_up(node: &LocalNode, what: &str) -> Result<Option<bool>> {
     crate::copies::require_same(&node.store, &node.root, what, None).await?;
     let mut transaction = Transaction::default();
     add(&mut transaction, &current);
+    // Until now, the former member could enter the ring and read that key.
+    super::session_key::replace(&node.store, &mut transaction).await?;
     for (path, version, removed) in due {
         transaction.put(path, RemovalRecord { key_due: false, ..removed }.to_json(), Some(version));
     }

@@ -27,7 +27,7 @@ use self::{
 use super::{
     address, online,
     rekey::{self, RotationBlocker},
-    voting,
+    session_key, voting,
 };
 use crate::{
     LocalNode,
@@ -214,6 +214,7 @@ impl Plan {
         if self.key.is_ok() {
             rekey::add(&mut transaction, &self.present);
         }
+        session_key::replace(&node.store, &mut transaction).await?;
         transaction.append(self.references.credentials.clone());
         // Reserve one operation for corosync.conf.
         let room = Transaction::MAX_OPERATIONS.saturating_sub(transaction.len() + 1);
@@ -262,6 +263,7 @@ impl Plan {
             format!("nodes/{name} is moved to {}/node; its certificate is revoked", self.record.archive()),
         ];
         steps.extend(self.references.steps.iter().cloned());
+        steps.push(session_key::STEP.to_owned());
         steps.push(match &self.key {
             Ok(()) => "the ring key is rotated".to_owned(),
             Err(blocker) => blocker.describe(),
@@ -284,6 +286,12 @@ impl Plan {
         )];
         if !key_changed && let Err(blocker) = &self.key {
             hints.push(blocker.describe());
+        }
+        if !self.references.exposed_tokens.is_empty() {
+            hints.push(format!(
+                "'{name}' knows the secrets of these API tokens, which an earlier release stored; replace them: {}",
+                self.references.exposed_tokens.join(", ")
+            ));
         }
         if let Some(file) = &self.references.guest_file {
             hints.push(format!(

@@ -158,10 +158,11 @@ fn exposure(blocker: &RotationBlocker) -> String {
     format!("the old installation can still enter the ring, so do not start it: {}", blocker.describe())
 }
 
-/// Removes the SSH keys of the old installation.
+/// Removes the SSH keys of the old installation, and replaces the session key that it knows.
 async fn credentials(node: &LocalNode, known: &Node) -> Result<Transaction> {
     let addresses: Vec<String> = known.addresses.values().cloned().collect();
     let mut transaction = Transaction::default();
+    super::session_key::replace(&node.store, &mut transaction).await?;
     for path in KEY_FILES {
         let Some(file) = node.store.get(path).await? else { continue };
         if let Some((rest, _)) = ssh_keys::without(&file.text(), known.name.as_str(), &addresses) {

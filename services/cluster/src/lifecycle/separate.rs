@@ -120,6 +120,7 @@ fn hints(node: &LocalNode, cluster: &str) -> Vec<String> {
             "cluster '{cluster}' still lists this node: run 'pvecm delnode {name}' on one of its members; if they have no quorum, \
              run 'pvecm expected' first"
         ),
+        "the cluster's API tokens do not work on this node; remove them with 'pveum user token remove', and add new ones".to_owned(),
         "'pvecm create' or 'pvecm add' makes this node a member of another cluster".to_owned(),
     ]
 }

@@ -11,8 +11,9 @@ pub struct Level(u8);
 impl Level {
     /// The level of the first release, whose replicas announce nothing.
     pub const BASE: Self = Self(1);
-    /// The highest level that this release supports.
-    pub const OURS: Self = Self(3);
+    /// The highest level that this release supports. Level 4 has no [`Feature`]; it tells the other daemons that every node reads
+    /// hashed secrets of API tokens.
+    pub const OURS: Self = Self(4);
 
     /// The level with this number; `None` for 0.
     #[must_use]

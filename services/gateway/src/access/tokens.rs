@@ -62,6 +62,8 @@ pub(super) async fn create(
 ) -> Result<api::CreateTokenResponse, Error> {
     input::name("name", &request.name)?;
     let (change, secret, mut id) = (change(request.settings)?, codes::uuid(), String::new());
+    let is_upgraded = logins.node.store.status().await?.cluster_level >= tokens::HASHED_LEVEL;
+    let stored = if is_upgraded { tokens::hashed(&secret) } else { secret.clone() };
     let accounts = edit(logins, Some(actor), &mut |edit| {
         let user = actor.controlled(&edit.access, &request.user)?;
         id = format!("{user}!{}", request.name);
@@ -76,7 +78,7 @@ pub(super) async fn create(
         edit.config.put_user(&user, &UserChange::default());
         edit.config.remove_token(&id);
         edit.config.put_token(&id, &change);
-        edit.secrets = tokens::with_secret(&edit.secrets, &id, &secret).into();
+        edit.secrets = tokens::with_secret(&edit.secrets, &id, &stored).into();
         Ok(format!("API token {id} was added"))
     })
     .await?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_formats::{
     access::{AccessControl, Permissions},
-    credentials::shadow,
+    credentials::{shadow, tokens},
     paths::{DOMAINS_CFG, SHADOW_CFG, TFA_CFG, TOKEN_CFG},
     users::{ROOT, USER_CFG, owner},
 };
@@ -139,8 +139,8 @@ impl Accounts {
     /// Whether this is the secret of an API token.
     #[must_use]
     pub fn is_secret(&self, token: &str, secret: &str) -> bool {
-        let digest: [u8; 32] = Sha256::digest(format!("{token} {secret}")).into();
-        !secret.is_empty() && owner(token) != token && self.secrets.contains(&digest)
+        let is_stored = |line: &String| self.secrets.contains(&<[u8; 32]>::from(Sha256::digest(line)));
+        !secret.is_empty() && owner(token) != token && tokens::lines(token, secret).iter().any(is_stored)
     }
 
     /// The permissions of a user or API token that is accepted at `now`, in Unix seconds. Second factors do not apply to tokens.

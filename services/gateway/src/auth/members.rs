@@ -37,7 +37,7 @@ pub struct Members {
 struct Inputs {
     certificate: Vec<u8>,
     conf: Option<String>,
-    /// The node's published certificate; `None` also while configd is unavailable.
+    /// The node's published certificate; while configd is unavailable, the last one that was read.
     published: Option<String>,
 }
 
@@ -81,7 +81,9 @@ impl Members {
         // Concurrent reads share one round trip to configd.
         let (conf, published) =
             tokio::join!(nodes::cluster_conf_text(&self.store, &self.root), self.store.get(&path));
-        let published = published.ok().flatten().as_ref().map(File::text);
+        // A former member has the CA's key, so a certificate is compared with the last known one even while configd is down.
+        let last_known = || self.verified.lock().get(&name).and_then(|inputs| inputs.published.clone());
+        let published = published.map_or_else(|_| last_known(), |file| file.as_ref().map(File::text));
         let inputs = Inputs { certificate: certificate.to_vec(), conf, published };
         if self.verified.lock().get(&name) == Some(&inputs) {
             return Ok(name);

@@ -2,7 +2,8 @@
 
 use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::{
-    paths::REPLICATION_CFG,
+    credentials,
+    paths::{REPLICATION_CFG, TOKEN_CFG},
     ssh_keys::{self, KEY_FILES},
     syntax::section,
 };
@@ -34,6 +35,8 @@ pub(super) struct References {
     pub(super) guest_file: Option<String>,
     /// Files that still mention the node afterwards.
     pub(super) named_in: Vec<String>,
+    /// The API tokens whose secrets were replicated to it in clear text.
+    pub(super) exposed_tokens: Vec<String>,
 }
 
 impl References {
@@ -86,6 +89,9 @@ pub(super) async fn of(
     }
     tokens(store, name, &mut references).await?;
     references.named_in = named_in(store, name).await?;
+    let secrets = store.get(TOKEN_CFG).await?.map(|file| file.text()).unwrap_or_default();
+    references.exposed_tokens =
+        credentials::tokens::in_clear_text(&secrets).into_iter().map(str::to_owned).collect();
     Ok(references)
 }
 

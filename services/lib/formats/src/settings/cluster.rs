@@ -322,7 +322,7 @@ pub static DATA: &[DataFile] = &[
     data("priv/acme/ACCOUNT priv/acme/plugins.cfg", "ACME accounts and plugins; an order validates them"),
     data("priv/realm/REALM.pw", "a realm's bind password or client secret"),
     data("mapping/directory.cfg", "the directories for virtiofsN; a start validates its entry"),
-    data("priv/token.cfg", "secrets of API tokens, for the VerifyToken call only"),
+    data("priv/token.cfg", "secrets of API tokens, or their hashes"),
     data("priv/authorized_keys priv/known_hosts", "SSH keys; their options are kept for sshd and ssh"),
     data(
         "pve-root-ca.pem priv/pve-root-ca.key nodes/NODE/pve-ssl.pem",
