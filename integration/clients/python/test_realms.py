@@ -43,10 +43,10 @@ class Realms(unittest.TestCase):
         self.assertEqual(done.returncode, status, done)
         return done.stdout + done.stderr
 
-    def send(self, line, parameters=(), login=None, node="hp1", source=None):
+    def send(self, line, parameters=(), login=None, node="hp1", source=None, token=None):
         """The status of a response, with its data or else its text."""
         method, path = line.split()
-        headers = {}
+        headers = {"Authorization": f"PVEAPIToken={token}"} if token else {}
         if login:
             headers = {
                 "Cookie": f"PVEAuthCookie={login['ticket']}",
@@ -92,6 +92,35 @@ class Realms(unittest.TestCase):
         self.pveum(f"realm modify {realm} --delete tfa")
         self.pveum(f"user tfa delete {user}")
 
+    def renew(self, login):
+        return self.log_in(login["username"], login["ticket"])
+
+    def locking_ends_tickets_and_tokens(self, etc):
+        login = self.ok(self.log_in("al@pam"))
+        secret = json.loads(self.pveum("user token add al@pam t -o json"))["value"]
+        token = {"token": f"al@pam!t={secret}"}
+        self.ok(self.renew(login))
+        (etc / "expired").write_text("expired\nal\n")
+        self.fails(self.renew(login), 401)
+        self.fails(self.send("GET /version", login=login), 401)
+        # The host has no such account, which a token does not need.
+        self.ok(self.send("GET /version", **token))
+        (etc / "expired").write_text("expired\n")
+        (etc / "shadow").write_text("al:!$6$salt$hash:1:0:99999:7:::\n")
+        self.fails(self.renew(login), 401)
+        self.fails(self.send("GET /version", **token), 401)
+        (etc / "shadow").unlink()
+        self.ok(self.renew(login))
+
+    def test_an_account_that_leaves_its_directory_loses_its_ticket(self):
+        self.add_directory("left")
+        self.assertIn("mode ldap+starttls", self.cluster.pvecm("hp1", "cfg", "get", "domains.cfg"))
+        self.pveum("user add al@left")
+        login = self.ok(self.renew(self.ok(self.log_in("al@left"))))
+        self.pveum(f"realm modify left --base_dn uid=bo,{BASE}")
+        self.fails(self.renew(login), 401)
+        self.fails(self.send("GET /version", login=login), 401)
+
     def test_pam_admits_the_known_users_that_both_of_its_stacks_accept(self):
         etc = self.home / "hp1/etc"
         (etc / "pam.d").mkdir()
@@ -108,6 +137,7 @@ class Realms(unittest.TestCase):
         self.ok(self.log_in("al@pam"))
         for user, password in [("al", "wrong"), ("al", f"{PASSWORD}\0x"), ("expired", PASSWORD), ("unknown", PASSWORD)]:
             self.fails(self.log_in(f"{user}@pam", password), 401)
+        self.locking_ends_tickets_and_tokens(etc)
         self.needs_a_second_factor("root@pam", lambda: self.log_in("root@pam"))
 
         self.cluster.on("hp1", "pveum passwd root@pam", stdin="the cluster's own")

@@ -30,6 +30,9 @@ pub enum Denial {
     /// The account has expired.
     #[error("the account has expired")]
     Expired,
+    /// PAM or the directory does not accept the account any more.
+    #[error("its realm's provider reports that the account is locked, has expired or does not exist")]
+    ByProvider,
     /// The API token has expired.
     #[error("the API token has expired")]
     TokenExpired,

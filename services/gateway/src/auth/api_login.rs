@@ -15,9 +15,10 @@ use super::{
     login::{Logins, timestamp},
     now,
     service::peer,
-    ticket::{CHALLENGE, LIFETIME, Purpose, Ticket},
+    standing,
+    ticket::{CHALLENGE, Purpose, Ticket},
 };
-use crate::error::Error;
+use crate::{error::Error, realms::Standing};
 
 /// A ticket that is not signed yet, with its user's permissions.
 type Grant = (Ticket, Permissions, Purpose);
@@ -78,12 +79,12 @@ impl Tickets {
         } else if let Some((ticket, permissions)) =
             self.verify(&request.user, &request.password, Purpose::Api).await?
         {
-            // Unlike a browser's session, it has no maximum lifetime: clients renew it for as long as they run.
-            return Ok((
-                Ticket { began: now(), expires: now() + LIFETIME.as_secs(), ..ticket },
-                permissions,
-                Purpose::Api,
-            ));
+            logins.verdicts.forget(&ticket.user);
+            let standing = logins.standing(&ticket.user, from).await?;
+            standing::check(standing, &ticket.user)?;
+            // Clients renew a ticket for as long as they run, so its maximum lifetime counts from the account's last verification.
+            let began = if standing == Standing::Active { now() } else { ticket.began };
+            return Ok((Ticket { began, ..ticket }.renewed(now()), permissions, Purpose::Api));
         } else {
             let (user, permissions) =
                 logins.by_password(&request.user, request.password, from, Accounts::admit).await?;

@@ -34,6 +34,7 @@ use super::{
     now, passwords, root_password,
     second_factor::Failures,
     sessions::Sessions,
+    standing::Verdicts,
     throttle::LoginThrottle,
     ticket::{HANDOVER, Purpose, Ticket},
 };
@@ -55,6 +56,7 @@ pub struct Logins {
     /// By realm, so that the failures of a provider block no other login. What the cluster verifies itself, and root, count for `pve`.
     attempts: Mutex<BTreeMap<String, LoginThrottle>>,
     pub(crate) providers: Providers,
+    pub(super) verdicts: Verdicts,
     /// Records the synchronizations of realms.
     pub(crate) recorder: Recorder,
     pub(crate) hashes: HashQueue,
@@ -113,6 +115,7 @@ impl Logins {
         drop(recorder.recover());
         Self {
             providers: Providers::new(daemon, node.store.clone()),
+            verdicts: Verdicts::default(),
             recorder,
             node,
             sessions,
@@ -226,6 +229,7 @@ impl Logins {
         match verdict {
             Ok(permissions) if is_valid => {
                 self.succeeded(realm, &user, from);
+                self.verdicts.forget(&user);
                 Ok((user, permissions))
             }
             verdict => {

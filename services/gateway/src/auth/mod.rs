@@ -10,6 +10,7 @@
 //! | `service.rs`, `login.rs` | AccessService: logins of browsers |
 //! | `api_login.rs` | TicketService: logins of API clients |
 //! | `provider_login.rs`, `openid_login.rs` | logins by PAM or a directory; by OpenID Connect |
+//! | `standing.rs` | whether PAM or a directory still accepts an account |
 //! | `console_tickets.rs` | ConsoleTicketService: tickets for the WebSockets of consoles |
 //! | `ticket.rs`, `sessions.rs` | signed tickets; the key, the revocation list and the cache of the accounts |
 //! | `digest_file.rs` | whether that cache is current |
@@ -43,6 +44,7 @@ mod root_password;
 pub(crate) mod second_factor;
 pub mod service;
 pub mod sessions;
+mod standing;
 pub mod throttle;
 pub mod ticket;
 

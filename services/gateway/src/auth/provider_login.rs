@@ -50,7 +50,7 @@ impl Logins {
             let name = user.rsplit_once('@').unwrap_or_default().0.to_owned();
             let job = if realm.kind == Kind::Pam {
                 let remote_host = from.map(|from| from.to_canonical().to_string()).unwrap_or_default();
-                Job::Pam { directory: workers.pam_directory(), name, password, remote_host }
+                Job::Pam { directory: workers.pam_directory(), name, password: Some(password), remote_host }
             } else {
                 Job::Bind { realm: self.providers.with_secret(realm).await?, name, password }
             };

@@ -23,6 +23,13 @@ pub(super) fn verify(root: &Root, password: &str, now: u64) -> Result<(), String
     if is_valid && !password.is_empty() { Ok(()) } else { Err("wrong password".to_owned()) }
 }
 
+/// Whether an account's password was locked with `passwd --lock`. An account that has no password is not locked.
+pub(super) fn is_locked(root: &Root, name: &str) -> bool {
+    let shadow = fs::read(root.as_path().join("etc/shadow")).unwrap_or_default();
+    let locked = format!("{name}:!$");
+    String::from_utf8_lossy(&shadow).lines().any(|line| line.starts_with(&locked))
+}
+
 fn hash_of_root(shadow: &str, now: u64) -> Result<String, String> {
     let record = shadow.lines().find_map(|line| line.strip_prefix("root:"));
     let mut fields = record.ok_or("the shadow file has no account root")?.split(':');

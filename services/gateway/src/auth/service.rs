@@ -38,7 +38,12 @@ impl Access {
 
 /// The address of a TLS client.
 pub(crate) fn peer<T>(request: &Request<T>) -> Option<IpAddr> {
-    let tls = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>()?;
+    address_in(request.extensions())
+}
+
+/// [`peer`], from the extensions of a call.
+pub(crate) fn address_in(extensions: &http::Extensions) -> Option<IpAddr> {
+    let tls = extensions.get::<TlsConnectInfo<TcpConnectInfo>>()?;
     tls.get_ref().remote_addr().map(|address| address.ip())
 }
 

@@ -49,6 +49,7 @@ use crate::{
         authenticator::Authenticator,
         elevation::{self, Claim, Elevated},
         login::Logins,
+        service::address_in,
     },
     authz::{self, Method, Requirements, Rule},
     error::{self, Error},
@@ -336,6 +337,7 @@ impl ProxyState {
             return Err(Error::SessionEnded { method: call.name().to_owned() });
         }
         call.rule.check(&caller, call.name())?;
+        self.logins.check_standing(&caller, address_in(&call.parts.extensions)).await?;
         if call.parts.extensions.get::<Elevated>().is_some() {
             elevation::check_privilege(&caller, call.name())?;
         }
@@ -370,9 +372,16 @@ impl ProxyState {
 
     /// Authenticates the caller and checks it against `rule`.
     async fn authorize(&self, call: &Parts, rule: Rule, method: &str) -> Result<Caller, Error> {
-        let checked =
-            self.identify(call).await.and_then(|caller| rule.check(&caller, method).map(|()| caller));
-        checked.inspect_err(|error| log_rejection(method, error))
+        let checked = async {
+            let caller = self.identify(call).await?;
+            rule.check(&caller, method)?;
+            // A browser that holds the session of a locked account can still log in as another user.
+            if rule != Rule::Public {
+                self.logins.check_standing(&caller, address_in(&call.extensions)).await?;
+            }
+            Ok::<_, Error>(caller)
+        };
+        checked.await.inspect_err(|error| log_rejection(method, error))
     }
 
     async fn identify(&self, call: &Parts) -> Result<Caller, Error> {

@@ -48,7 +48,7 @@ fn filter(classes: &str, extra: Option<&str>) -> String {
     format!("(&(|{classes}){})", extra.map(enclosed).unwrap_or_default())
 }
 
-fn values<'a>(entry: &'a SearchEntry, attribute: &str) -> &'a [String] {
+pub(super) fn values<'a>(entry: &'a SearchEntry, attribute: &str) -> &'a [String] {
     entry
         .attrs
         .iter()
@@ -132,15 +132,19 @@ fn by_name(
     Ok(named)
 }
 
-pub(super) async fn list(realm: &Realm, with_groups: bool) -> Result<Listing, Failure> {
+/// The root of an Active Directory domain.
+pub(super) async fn naming_context(ldap: &mut Ldap) -> Result<String, Failure> {
     const CONTEXT: &str = "defaultNamingContext";
+    let base = values(&read(ldap, "", CONTEXT).await?, CONTEXT).first().cloned();
+    base.ok_or_else(|| Failure::unavailable("the server has no default naming context; set 'base_dn'"))
+}
+
+pub(super) async fn list(realm: &Realm, with_groups: bool) -> Result<Listing, Failure> {
     let (mut ldap, mut listing) = (ldap::connect(realm).await?, Listing::default());
     let base = match realm.get("base_dn") {
-        Some(base) => Some(base.to_owned()),
-        None => values(&read(&mut ldap, "", CONTEXT).await?, CONTEXT).first().cloned(),
+        Some(base) => base.to_owned(),
+        None => naming_context(&mut ldap).await?,
     };
-    let base =
-        base.ok_or_else(|| Failure::unavailable("the server has no default naming context; set 'base_dn'"))?;
     let naming = realm.get("user_attr").unwrap_or("sAMAccountName");
     let fields = FIELDS
         .map(|(field, default)| property::find(realm.text("sync_attributes"), field).unwrap_or(default));

@@ -7,8 +7,10 @@
 //! | `config.rs` | the realms, their validation, and the users and groups that each one owns |
 //! | `worker.rs`, `pam.rs` | the process that calls PAM or a directory; its PAM transaction |
 //! | `ldap.rs`, `directory.rs` | connections and logins; the listing of users and groups |
+//! | `account.rs` | the state of an account in a directory |
 //! | `openid.rs`, `id_token.rs`, `signatures.rs` | the authorization code flow; the verification of its ID token |
 
+mod account;
 mod config;
 pub(crate) mod directory;
 mod id_token;
@@ -44,6 +46,19 @@ pub(crate) enum Failure {
     /// The provider is unreachable or misconfigured.
     #[error("{0}")]
     Unavailable(String),
+}
+
+/// What a provider reports about an account, without its password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Standing {
+    /// It can log in.
+    Active,
+    /// The provider is down, or cannot be queried without the user.
+    Unverified,
+    /// It cannot log in, but is not locked: this host lacks it, or its password has expired. API tokens need neither.
+    NoLogin,
+    /// It is locked or has expired, or was deleted from its directory.
+    Locked,
 }
 
 impl Failure {

@@ -1,4 +1,4 @@
-//! Verifies a password with libpam. Runs in the worker process.
+//! Verifies a password or an account with libpam. Runs in the worker process.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -8,13 +8,14 @@ use std::{
 use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
+    unistd::User,
 };
 use nonstick::{
-    AuthnFlags, ConversationAdapter, ErrorCode, PamShared as _, Transaction as _, TransactionBuilder,
+    AuthnFlags, ConversationAdapter, ErrorCode, PamShared as _, Transaction, TransactionBuilder,
     items::ItemsMut as _,
 };
 
-use super::Failure;
+use super::{Failure, Standing};
 
 /// The name of the PAM service. Without a file for it, PAM uses `other`.
 pub(super) const SERVICE: &str = "quorate";
@@ -53,15 +54,32 @@ pub(super) fn confine(directory: &Path) -> Result<(), Failure> {
         })
 }
 
-/// Runs the `auth` and `account` stacks. Blocks for as long as a module does, and for PAM's delay after a failure.
-pub(super) fn verify(name: &str, password: String, remote_host: &str) -> Result<(), Failure> {
+fn start(name: &str, password: String, remote_host: &str) -> Result<impl Transaction, Failure> {
     let failed =
         |error: ErrorCode| Failure::Unavailable(format!("cannot start PAM: {error}; check /etc/pam.d"));
     let builder = TransactionBuilder::new_with_service(SERVICE).username(name);
     let mut transaction = builder.build(Password(password).into_conversation()).map_err(failed)?;
     transaction.items_mut().set_remote_host(Some(OsStr::new(remote_host))).map_err(failed)?;
+    Ok(transaction)
+}
+
+/// Runs the `auth` and `account` stacks. Blocks for as long as a module does, and for PAM's delay after a failure.
+pub(super) fn verify(name: &str, password: String, remote_host: &str) -> Result<(), Failure> {
+    let mut transaction = start(name, password, remote_host)?;
     transaction
         .authenticate(AuthnFlags::DISALLOW_NULL_AUTHTOK)
         .and_then(|()| transaction.account_management(AuthnFlags::DISALLOW_NULL_AUTHTOK))
         .map_err(|error| Failure::Rejected(error.to_string()))
+}
+
+/// Runs the `account` stack alone.
+pub(super) fn standing(name: &str, remote_host: &str) -> Result<Standing, Failure> {
+    Ok(match start(name, String::new(), remote_host)?.account_management(AuthnFlags::empty()) {
+        Ok(()) => Standing::Active,
+        Err(ErrorCode::AuthInfoUnavailable) => Standing::Unverified,
+        Err(ErrorCode::NewAuthTokRequired) => Standing::NoLogin,
+        // Debian's stack reports an unknown user like an expired one.
+        Err(_) if matches!(User::from_name(name), Ok(None)) => Standing::NoLogin,
+        Err(_) => Standing::Locked,
+    })
 }

@@ -21,7 +21,7 @@ use tokio::{
     process::Command,
 };
 
-use super::{Failure, Realm, directory, ldap, pam};
+use super::{Failure, Realm, account, directory, ldap, pam};
 
 /// The first argument of a worker.
 const FLAG: &str = "--run-realm-job";
@@ -33,10 +33,12 @@ const MEMORY_MAX: u64 = 256 << 20;
 /// A request. Never printed.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Job {
-    /// Verifies the password of a host account.
-    Pam { directory: Option<PathBuf>, name: String, password: String, remote_host: String },
+    /// Verifies the password of a host account; without a password, returns its [`super::Standing`].
+    Pam { directory: Option<PathBuf>, name: String, password: Option<String>, remote_host: String },
     /// Verifies the password of a directory's user.
     Bind { realm: Realm, name: String, password: String },
+    /// Returns the [`super::Standing`] of a directory's user.
+    LookUp { realm: Realm, name: String },
     /// Connects to a directory.
     Check(Realm),
     /// Returns a [`directory::Listing`].
@@ -142,10 +144,14 @@ fn serve(socket: &Path) -> io::Result<()> {
         process::exit(0);
     });
     let result = match job {
-        Job::Pam { name, password, remote_host, .. } => {
+        Job::Pam { name, password: None, remote_host, .. } => {
+            serde_json::to_vec(&confined.and_then(|()| pam::standing(&name, &remote_host)))?
+        }
+        Job::Pam { name, password: Some(password), remote_host, .. } => {
             serde_json::to_vec(&confined.and_then(|()| pam::verify(&name, password, &remote_host)))?
         }
         Job::Bind { realm, name, password } => query(ldap::verify(&realm, &name, &password))?,
+        Job::LookUp { realm, name } => query(account::standing(&realm, &name))?,
         Job::Check(realm) => query(ldap::check(&realm))?,
         Job::List { realm, with_groups } => query(directory::list(&realm, with_groups))?,
     };
