@@ -3,9 +3,10 @@
 mod credentials;
 
 use clap::ArgAction;
-use quorate_daemon::client::deadline;
+use quorate_daemon::{client::deadline, status::has_reason};
 use quorate_pki::fingerprint::Fingerprint;
 use quorate_proto::gateway::v1::{JoinClusterRequest, JoinClusterResponse};
+use quorate_types::Reason;
 use serde::Serialize;
 use tonic::{Request, Status};
 
@@ -23,7 +24,8 @@ const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
 /// Join this node to an existing cluster.
 ///
-/// Prompts for the member's root password, and sends it only after you have confirmed the member's fingerprint. Alternatively, use
+/// Prompts for the member's root password, and sends it only after you have confirmed the member's fingerprint. If root@pam has
+/// a second factor, it then prompts for a code, or reads the second line of standard input. Alternatively, use
 /// a token from `pvecm token create`, which pins the cluster's certificate, or --use_ssh. This node's config store is replaced by the cluster's. All failed preconditions (on this
 /// node, on the member or on the network) are reported together, before anything is changed. The cluster keeps its quorum if the
 /// join fails partway.
@@ -113,6 +115,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         address: args.address,
         token: String::new(),
         root_password: String::new(),
+        second_factor: String::new(),
         node_id: args.nodeid.unwrap_or(0),
         votes: args.votes,
         link_addresses: links.addresses,
@@ -132,15 +135,29 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         None => credentials::by_password(&mut request, client).await?,
     }
     let fetched = is_fetched.then(|| (request.address.clone(), request.token.clone()));
-    let within = client.timeout_or(TIMEOUT);
-    let joining = join(client, deadline(request, within), out);
-    let expired =
-        |_| Status::deadline_exceeded(format!("the join did not complete within {} s", within.as_secs_f32()));
-    let joined = tokio::time::timeout(within, joining).await.map_err(expired).map_err(Error::from).flatten();
+    let mut joined = join_in_time(client, request.clone(), out).await;
+    if matches!(&joined, Err(Error::Call(status)) if has_reason(status, Reason::SecondFactorRequired)) {
+        request.second_factor = credentials::second_factor().await?;
+        if !request.second_factor.is_empty() {
+            joined = join_in_time(client, request, out).await;
+        }
+    }
     if let Some((address, token)) = fetched.filter(|_| args.dry_run || joined.is_err()) {
         credentials::revoke_over_ssh(&address, &token).await;
     }
     joined
+}
+
+async fn join_in_time(
+    client: &Client,
+    request: JoinClusterRequest,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let within = client.timeout_or(TIMEOUT);
+    let joining = join(client, deadline(request, within), out);
+    let expired =
+        |_| Status::deadline_exceeded(format!("the join did not complete within {} s", within.as_secs_f32()));
+    tokio::time::timeout(within, joining).await.map_err(expired).map_err(Error::from).flatten()
 }
 
 /// Prints the steps of the join, and the path of the backup that it made.

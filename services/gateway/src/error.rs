@@ -87,6 +87,9 @@ pub enum Error {
          'pvecm token create'"
     )]
     PasswordJoinDisabled,
+    /// Returned only after the root password was verified.
+    #[error("the root password needs the second factor of root@pam: {cause}; {instead} works without it")]
+    RootSecondFactor { cause: &'static str, instead: &'static str },
     #[error("too many wrong passwords; retry in {seconds} s, or use {instead}")]
     TooManyRootPasswords { seconds: u64, instead: &'static str },
     #[error("this account requires a second factor: enter a TOTP code or a recovery key")]
@@ -202,7 +205,9 @@ impl Error {
             | Self::TicketInvalid
             | Self::ConsoleTicketInvalid
             | Self::CsrfTokenInvalid => with(Unauthenticated, Reason::Unauthenticated, &[]),
-            Self::SecondFactorRequired => with(Unauthenticated, Reason::SecondFactorRequired, &[]),
+            Self::SecondFactorRequired | Self::RootSecondFactor { .. } => {
+                with(Unauthenticated, Reason::SecondFactorRequired, &[])
+            }
             Self::ApiTokenUnknown { user, name } => with(
                 NotFound,
                 Reason::AccessEntryUnknown,

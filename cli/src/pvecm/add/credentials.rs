@@ -15,12 +15,10 @@ use crate::{ask::ask, client::Client, error::Error, output::remark};
 /// Adds the member's root password and its confirmed fingerprint to the request. A token is accepted in place of the password.
 /// Without a terminal, the fingerprint must be given, and the password is the first line of standard input.
 pub(super) async fn by_password(request: &mut JoinClusterRequest, client: &Client) -> Result<(), Error> {
-    let is_terminal = io::stdin().is_terminal();
-    if !is_terminal && request.fingerprint.is_empty() {
+    if !io::stdin().is_terminal() && request.fingerprint.is_empty() {
         return Err(Error::TokenMissing);
     }
-    let address = request.address.clone();
-    let secret = blocking(move || read_secret(&address, is_terminal)).await?;
+    let secret = read_secret(format!("Root password for '{}' (or a join token): ", request.address)).await?;
     if secret.is_empty() {
         return Err(Error::TokenMissing);
     }
@@ -35,13 +33,22 @@ pub(super) async fn by_password(request: &mut JoinClusterRequest, client: &Clien
     Ok(())
 }
 
-fn read_secret(address: &str, is_terminal: bool) -> Result<String, Error> {
-    let secret = if is_terminal {
-        rpassword::prompt_password(format!("Root password for '{address}' (or a join token): "))
-    } else {
-        io::stdin().lock().lines().next().unwrap_or_else(|| Ok(String::new()))
-    };
-    secret.map_err(|source| Error::ReadInput { path: "standard input".into(), source })
+/// The second factor that the member requires beside its root password; empty if none is given.
+pub(super) async fn second_factor() -> Result<String, Error> {
+    read_secret("TOTP code or recovery key of root@pam: ".to_owned()).await
+}
+
+/// Prompts on a terminal, and otherwise reads the next line of standard input.
+async fn read_secret(prompt: String) -> Result<String, Error> {
+    blocking(move || {
+        let secret = if io::stdin().is_terminal() {
+            rpassword::prompt_password(prompt)
+        } else {
+            io::stdin().lock().lines().next().unwrap_or_else(|| Ok(String::new()))
+        };
+        secret.map_err(|source| Error::ReadInput { path: "standard input".into(), source })
+    })
+    .await
 }
 
 async fn confirmed_fingerprint(address: &str, client: &Client) -> Result<String, Error> {

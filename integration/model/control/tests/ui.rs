@@ -34,7 +34,7 @@ async fn a_join_token_needs_an_administrators_session_and_the_root_password() {
     set_accounts(&world, &["script"], "acl:1:/:script@pve:Administrator:\n");
     set_user(&n1, "alice", Role::Administrator, "correct horse").await;
     let message =
-        |secret: &str| RequestJoinTokenRequest { root_password: secret.into(), node_name: String::new() };
+        |secret: &str| RequestJoinTokenRequest { root_password: secret.into(), ..Default::default() };
     let ask = async |page: &Page, secret: &str| {
         AccessServiceClient::new(page.channel.clone()).request_join_token(page.request(message(secret))).await
     };

@@ -6,7 +6,6 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use http::{HeaderValue, header::AUTHORIZATION, request::Parts};
 use quorate_formats::access::Privilege;
-use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 
 use super::{Caller, login::Logins};
 use crate::{
@@ -17,6 +16,8 @@ use crate::{
 
 /// The header with the root password: UTF-8 in base64, as binary gRPC metadata is.
 pub const PASSWORD_HEADER: &str = "quorate-root-password-bin";
+/// The header with a TOTP code or recovery key: that of `root@pam` beside the root password, and the user's own in `LogIn`.
+pub const SECOND_FACTOR_HEADER: &str = "quorate-second-factor";
 
 /// The request extension of a call for which the root password was verified.
 #[derive(Debug, Clone, Copy)]
@@ -24,16 +25,17 @@ pub(crate) struct Elevated;
 
 /// The unverified reason why a call is to have the rights of root. Never printed.
 pub(crate) enum Claim {
-    /// The value of [`PASSWORD_HEADER`].
-    Password(HeaderValue),
+    /// The values of [`PASSWORD_HEADER`] and [`SECOND_FACTOR_HEADER`].
+    Password(HeaderValue, Option<HeaderValue>),
     /// Another gateway asserts that it has verified the password.
     Forwarded,
 }
 
 impl Claim {
-    /// The claim of a call, if it makes one. Removes the password from its headers.
+    /// The claim of a call, if it makes one. Removes the password and its second factor from the headers.
     pub(crate) fn take(call: &mut Parts) -> Option<Self> {
-        let password = call.headers.remove(PASSWORD_HEADER).map(Self::Password);
+        let password = call.headers.remove(PASSWORD_HEADER);
+        let password = password.map(|value| Self::Password(value, call.headers.remove(SECOND_FACTOR_HEADER)));
         password.or_else(|| remote::is_elevated(&call.headers).then_some(Self::Forwarded))
     }
 
@@ -59,12 +61,12 @@ impl Claim {
         match (self, caller) {
             (Self::Forwarded, Caller::User { forwarded: true, .. }) => Ok(Elevated),
             // Without that header, a session comes from the cookie of a same-origin call.
-            (Self::Password(value), Caller::User { name: user, session: Some(_), .. })
+            (Self::Password(value, code), Caller::User { name: user, session: Some(_), .. })
                 if !call.headers.contains_key(AUTHORIZATION) =>
             {
-                let tls = call.extensions.get::<TlsConnectInfo<TcpConnectInfo>>();
-                let from = tls.and_then(|tls| tls.get_ref().remote_addr()).map(|address| address.ip());
-                logins.elevate(decode(&value)?, from, user, name).await.map(|()| Elevated)
+                let from = super::service::address_in(&call.extensions);
+                let code = code.as_ref().and_then(|code| code.to_str().ok()).unwrap_or_default();
+                logins.elevate((decode(&value)?, code), from, user, name).await.map(|()| Elevated)
             }
             _ => Err(denied("a web session to go with a root password")),
         }

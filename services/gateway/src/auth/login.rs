@@ -38,7 +38,11 @@ use super::{
     throttle::LoginThrottle,
     ticket::{HANDOVER, Purpose, Ticket},
 };
-use crate::{error::Error, node::LocalNode, realms::Providers};
+use crate::{
+    error::Error,
+    node::LocalNode,
+    realms::{Providers, realm_of},
+};
 
 /// Lifetime of a join token that was issued for the root password. The joining node uses it at once.
 const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(300);
@@ -242,11 +246,12 @@ impl Logins {
         }
     }
 
-    /// Verifies the host's root password, which `user` gives for `purpose`. Failures count like failed logins of root, and their
-    /// messages name what works `instead`.
+    /// Verifies the host's root password, which `user` gives for `purpose`. It counts only where a login of `root@pam` would: with an
+    /// enabled account, and with its second factor. Failures count like failed logins of root, and their messages name what works
+    /// `instead`.
     async fn by_root_password(
         &self,
-        password: String,
+        (password, second_factor): (String, &str),
         from: Option<IpAddr>,
         user: &str,
         purpose: &str,
@@ -263,16 +268,31 @@ impl Logins {
             return Err(Error::RootPasswordRejected { instead });
         }
         self.succeeded(REALM, ROOT, from);
-        Ok(())
+        let accounts = self.sessions.accounts().await?;
+        let denied = |denial| Error::LoginDenied { user: ROOT.to_owned(), denial };
+        accounts.admit(ROOT, now()).map_err(denied)?;
+        if accounts.factors.strict_realms.contains(realm_of(ROOT)) && !accounts.factors.of(ROOT).is_usable() {
+            return Err(denied(Restriction::RealmSecondFactor.into()));
+        }
+        if !self.needs_second_factor(ROOT).await? {
+            return Ok(());
+        }
+        self.by_second_factor(ROOT, second_factor, from).await.map_err(|error| match error {
+            Error::SecondFactorRequired => {
+                Error::RootSecondFactor { cause: "enter a TOTP code or a recovery key", instead }
+            }
+            Error::SecondFactorRejected(cause) => Error::RootSecondFactor { cause, instead },
+            other => other,
+        })
     }
 
-    /// Verifies and logs the host's root password, with which the web session of `user` calls `method`.
+    /// Verifies and logs the host's root password and second factor, with which the web session of `user` calls `method`.
     ///
     /// # Errors
-    /// UNAUTHENTICATED, reason `LOGIN_REFUSED`; RESOURCE_EXHAUSTED, reason `TOO_MANY_ATTEMPTS`.
+    /// UNAUTHENTICATED, reason `LOGIN_REFUSED` or `SECOND_FACTOR_REQUIRED`; RESOURCE_EXHAUSTED, reason `TOO_MANY_ATTEMPTS`.
     pub async fn elevate(
         &self,
-        password: String,
+        proof: (String, &str),
         from: Option<IpAddr>,
         user: &str,
         method: &str,
@@ -280,7 +300,7 @@ impl Logins {
         if !self.node.password_join {
             return Err(Error::RootPasswordDisabled);
         }
-        self.by_root_password(password, from, user, method, "the command line on a node").await?;
+        self.by_root_password(proof, from, user, method, "the command line on a node").await?;
         self.node.log(user, &format!("root password accepted for {method}; rhost={}", rhost(from))).await;
         Ok(())
     }
@@ -308,7 +328,8 @@ impl Logins {
         let lifetime = if user.is_some() { WEB_JOIN_TOKEN_LIFETIME } else { JOIN_TOKEN_LIFETIME };
         let user = user.unwrap_or(ROOT);
         let instead = "a token from 'pvecm token create'";
-        self.by_root_password(request.root_password, from, user, "a join", instead).await?;
+        let proof = (request.root_password, request.second_factor.as_str());
+        self.by_root_password(proof, from, user, "a join", instead).await?;
         let host = rhost(from);
         let holder = if name.is_empty() { "any node".to_owned() } else { format!("'{name}'") };
         let message = CreateTokenRequest { lifetime: lifetime.try_into().ok(), node_name: name };

@@ -14,15 +14,12 @@ use tonic::{
     transport::server::{TcpConnectInfo, TlsConnectInfo},
 };
 
-use super::{Caller, login::Logins, ticket::Ticket};
+use super::{Caller, elevation::SECOND_FACTOR_HEADER, login::Logins, ticket::Ticket};
 use crate::{
     access::{Actor, simple},
     error::Error,
     web::origin,
 };
-
-/// Carries the TOTP code or recovery key of `LogIn`.
-const SECOND_FACTOR_HEADER: &str = "quorate-second-factor";
 
 /// The implementation of AccessService.
 #[derive(Clone)]

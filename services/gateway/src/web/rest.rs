@@ -17,13 +17,16 @@ use tower::ServiceExt as _;
 
 use super::origin::{self, Origin};
 use crate::{
-    auth::{Caller, elevation::PASSWORD_HEADER},
+    auth::{
+        Caller,
+        elevation::{PASSWORD_HEADER, SECOND_FACTOR_HEADER},
+    },
     error::Error,
     proxy::{connections::Connection, router::Proxy},
 };
 
-/// The headers that a request hands to its gRPC calls: the caller's trace, and the root password of an upload.
-const RELAYED_HEADERS: [&str; 3] = ["traceparent", "tracestate", PASSWORD_HEADER];
+/// The headers that a request hands to its gRPC calls: the caller's trace, and an upload's root password with its second factor.
+const RELAYED_HEADERS: [&str; 4] = ["traceparent", "tracestate", PASSWORD_HEADER, SECOND_FACTOR_HEADER];
 
 /// A request extension that hands the caller of a GET request to its first gRPC call, which follows at once. That saves a
 /// second authentication; later calls and the checks for revocation authenticate as usual.

@@ -96,7 +96,11 @@ async fn a_browser_gets_no_join_token_and_wrong_passwords_are_throttled() {
     let channel =
         peer::connect(&peer::with_port(&member.address().to_string()), config, PATIENCE).await.unwrap();
     let code = async |password: &str, origin: Option<&str>| {
-        let message = RequestJoinTokenRequest { root_password: password.into(), node_name: "hp2".into() };
+        let message = RequestJoinTokenRequest {
+            root_password: password.into(),
+            node_name: "hp2".into(),
+            ..Default::default()
+        };
         let mut request = Request::new(message);
         if let Some(origin) = origin {
             request.metadata_mut().insert("origin", origin.parse().unwrap());

@@ -77,7 +77,8 @@ pub(super) async fn exchange(
     let config = tls::client_config(trusted, None).map_err(|error| Error::internal(chain(&error)))?;
     let address = peer::with_port(&request.address);
     let channel = peer::connect(&address, config, node.timeouts.dial).await.map_err(not_connected)?;
-    let message = RequestJoinTokenRequest { root_password, node_name: node.name.to_string() };
+    let second_factor = std::mem::take(&mut request.second_factor);
+    let message = RequestJoinTokenRequest { root_password, node_name: node.name.to_string(), second_factor };
     let mut member = AccessServiceClient::new(channel.clone());
     request.token = match member.request_join_token(deadline(message, node.timeouts.member)).await {
         Ok(response) => response.into_inner().token,

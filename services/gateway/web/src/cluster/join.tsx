@@ -6,7 +6,7 @@ import { AccessService } from "../../gen/quorate/gateway/v1/access_pb.js";
 import { ClusterService, type Token } from "../../gen/quorate/gateway/v1/gateway_pb.js";
 import { QuorumNode_State as State } from "../../gen/quorate/quorum/v1/quorum_pb.js";
 import { client } from "../api/client.js";
-import { ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
+import { NO_PROOF, ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
 import { now } from "../state/connection.js";
 import { can } from "../state/permissions.js";
 import { configured, readOnly, votes } from "../state/quorum.js";
@@ -90,7 +90,7 @@ function AddNode({ close }: { close: () => void }) {
   const members = votes.value?.nodes.map(({ name }) => name) ?? [];
   const form = useForm({
     // A field called `nodeName` would hide that property of its form element.
-    initial: { host: "", rootPassword: "" },
+    initial: { host: "", ...NO_PROOF },
     validate: ({ host }) => ({
       host:
         !/^([a-z\d]([a-z\d-]{0,61}[a-z\d])?)?$/i.test(host.trim()) &&
@@ -98,9 +98,9 @@ function AddNode({ close }: { close: () => void }) {
     }),
     errors: ROOT_ERRORS,
     fields: ROOT_FIELDS,
-    async submit({ rootPassword, ...values }) {
+    async submit({ rootPassword, rootCode: secondFactor, ...values }) {
       const nodeName = values.host.trim();
-      const { token, expires } = await client(AccessService).requestJoinToken({ rootPassword, nodeName });
+      const { token, expires } = await client(AccessService).requestJoinToken({ rootPassword, secondFactor, nodeName });
       issuedCount.value += 1;
       setIssued({ token, expires: millis(expires), nodeName, known: members });
       form.reset();

@@ -1,5 +1,8 @@
 // Asking for the host's root password, for the actions that a login alone may not take.
+import { useRef } from "preact/hooks";
+
 import type { ErrorTexts } from "../api/errors.js";
+import type { RootProof } from "../api/root-password.js";
 import { session } from "../state/session.js";
 import { FormDialog, type FormState, openDialog, TextField, useForm } from "../ui/index.js";
 
@@ -8,26 +11,46 @@ export const ROOT_ERRORS: ErrorTexts = {
   LOGIN_REFUSED: ({ message }) =>
     message.includes("password_join")
       ? `${session.value?.node} is set up not to accept its root password. Use a shell on a node.`
-      : `The password is wrong, or root cannot log in to ${session.value?.node} with a password.`,
+      : message.includes("root@pam cannot log in")
+        ? message
+        : `The password is wrong, or root cannot log in to ${session.value?.node} with a password.`,
+  SECOND_FACTOR_REQUIRED: ({ message }) =>
+    message.includes("too many")
+      ? "The second factor of root@pam is locked after too many wrong codes."
+      : "Enter an unused TOTP code or recovery key of root@pam.",
   TOO_MANY_ATTEMPTS: ({ metadata: { seconds } }) =>
     `Too many wrong passwords. Retry in ${seconds ? `${seconds} s` : "five minutes"}.`,
 };
 
 /** Puts these texts beside the field. */
-export const ROOT_FIELDS = { LOGIN_REFUSED: "rootPassword", TOO_MANY_ATTEMPTS: "rootPassword" } as const;
+export const ROOT_FIELDS: Record<string, keyof RootProof> = {
+  LOGIN_REFUSED: "rootPassword",
+  TOO_MANY_ATTEMPTS: "rootPassword",
+  SECOND_FACTOR_REQUIRED: "rootCode",
+};
 
-/** The field. `why` says what makes the action need it. */
-export function RootPassword<V extends { rootPassword: string }>({ form, why }: { form: FormState<V>; why: string }) {
+/** The initial values of the fields. */
+export const NO_PROOF = { rootPassword: "", rootCode: "" };
+
+/** The field, and one for the second factor once the node requires it. `why` says what makes the action need them. */
+export function RootPassword<V extends typeof NO_PROOF>({ form, why }: { form: FormState<V>; why: string }) {
+  const needsCode = useRef(false);
+  needsCode.current ||= Boolean(form.errors.rootCode);
   return (
-    <TextField
-      form={form}
-      name="rootPassword"
-      label={`Root password of ${session.value?.node}`}
-      hint={`${why} Enter the password of the host's system account; it is not stored.`}
-      type="password"
-      autoComplete="off"
-      required
-    />
+    <>
+      <TextField
+        form={form}
+        name="rootPassword"
+        label={`Root password of ${session.value?.node}`}
+        hint={`${why} Enter the password of the host's system account; it is not stored.`}
+        type="password"
+        autoComplete="off"
+        required
+      />
+      {needsCode.current && (
+        <TextField form={form} name="rootCode" label="Second factor of root@pam" autoComplete="one-time-code" />
+      )}
+    </>
   );
 }
 
@@ -35,15 +58,15 @@ interface Deletion {
   title: string;
   body: string;
   why: string;
-  run: (rootPassword: string) => Promise<unknown>;
+  run: (proof: RootProof) => Promise<unknown>;
 }
 
 function ConfirmAsRoot({ title, body, why, run, close }: Deletion & { close: () => void }) {
   const form = useForm({
-    initial: { rootPassword: "" },
+    initial: NO_PROOF,
     errors: ROOT_ERRORS,
     fields: ROOT_FIELDS,
-    submit: ({ rootPassword }) => run(rootPassword),
+    submit: run,
   });
   return (
     <FormDialog title={title} form={form} close={close} action="Delete" danger>

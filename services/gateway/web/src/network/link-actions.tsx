@@ -3,8 +3,8 @@ import type { MessageInitShape } from "@bufbuild/protobuf";
 
 import { type ChangeLinkRequestSchema, LinkService } from "../../gen/quorate/cluster/v1/link_pb.js";
 import { client } from "../api/client.js";
-import { rootHeaders } from "../api/root-password.js";
-import { deleteAsRoot, ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
+import { type RootProof, rootHeaders } from "../api/root-password.js";
+import { deleteAsRoot, NO_PROOF, ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
 import { configured, readOnly } from "../state/quorum.js";
 import { Button, FormDialog, openDialog, SelectField, TextField, useForm } from "../ui/index.js";
 import { useAddresses } from "./addresses.js";
@@ -12,19 +12,19 @@ import { addressIn, commonSubnets } from "./subnets.js";
 
 const WHY_ROOT = "Links carry the cluster's secrets.";
 
-const changeLink = (change: MessageInitShape<typeof ChangeLinkRequestSchema>["change"], password: string) =>
-  client(LinkService).changeLink({ change }, { headers: rootHeaders(password) });
+const changeLink = (change: MessageInitShape<typeof ChangeLinkRequestSchema>["change"], proof: RootProof) =>
+  client(LinkService).changeLink({ change }, { headers: rootHeaders(proof) });
 
 function AddLink({ started, close }: { started: () => unknown; close: () => void }) {
   const nodes = configured.value?.nodes ?? [];
   const known = useAddresses();
-  const form = useForm<{ network: string; rootPassword: string; [address: `of ${string}`]: string }>({
-    initial: { network: "", rootPassword: "" },
+  const form = useForm<{ network: string; rootPassword: string; rootCode: string; [address: `of ${string}`]: string }>({
+    initial: { network: "", ...NO_PROOF },
     errors: ROOT_ERRORS,
     fields: ROOT_FIELDS,
     submit(values) {
       const addresses = Object.fromEntries(nodes.map(({ name }) => [name, values[`of ${name}`]?.trim() ?? ""]));
-      return changeLink({ case: "add", value: { addresses } }, values.rootPassword).then(started);
+      return changeLink({ case: "add", value: { addresses } }, values).then(started);
     },
   });
   const used = nodes.flatMap(({ linkAddresses }) => linkAddresses);
@@ -59,7 +59,7 @@ export function LinkActions({ removable, started }: { removable?: number; starte
       title: `Delete link ${link}`,
       body: "The other links must connect all nodes. The hosts keep their addresses.",
       why: WHY_ROOT,
-      run: (password) => changeLink({ case: "remove", value: { link } }, password).then(started),
+      run: (proof) => changeLink({ case: "remove", value: { link } }, proof).then(started),
     });
   return (
     <>

@@ -3,7 +3,7 @@ import { StorageConfigService } from "../../gen/quorate/guest/v1/storage_pb.js";
 import { client } from "../api/client.js";
 import { type Failure, sentence } from "../api/errors.js";
 import { rootHeaders } from "../api/root-password.js";
-import { ROOT_ERRORS, RootPassword } from "../login/root-password.js";
+import { NO_PROOF, ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
 import { readOnly } from "../state/quorum.js";
 import { onlineNodes } from "../state/resources.js";
 import { session } from "../state/session.js";
@@ -18,7 +18,7 @@ const INITIAL = {
   content: ["iso", "import", "images", "rootdir", "vztmpl", "backup"],
   nodes: [] as string[],
   comment: "",
-  rootPassword: "",
+  ...NO_PROOF,
 };
 type Values = typeof INITIAL;
 
@@ -48,7 +48,7 @@ function validate(values: Values) {
 }
 
 function fieldOf({ reason, message }: Failure, type: string): string | undefined {
-  if (reason in ROOT_ERRORS) return "rootPassword";
+  if (reason in ROOT_FIELDS) return ROOT_FIELDS[reason];
   if (reason === "STORAGE_EXISTS") return "name";
   if (reason === "STORAGE_INVALID") return settingIn(message, inputsOf(type));
   // With several settings, any of them may be the cause.
@@ -66,7 +66,7 @@ async function add(values: Values): Promise<void> {
   ].filter(({ value }) => value);
   const { warnings } = await client(StorageConfigService, tester(values)).addStorage(
     { storage: { name, type: values.type, entries } },
-    { headers: rootHeaders(values.rootPassword) },
+    { headers: rootHeaders(values) },
   );
   report(`Storage ${name} was added.`, warnings);
 }

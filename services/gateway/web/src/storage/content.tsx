@@ -142,7 +142,7 @@ function Volumes({ storage, type }: StorageProps & { type: string }) {
         ),
       ).then(query.reload);
     const why = "Templates and snippets may run as root.";
-    if (needsRoot) deleteAsRoot({ title, body, why, run: (password) => run(rootHeaders(password)) });
+    if (needsRoot) deleteAsRoot({ title, body, why, run: (proof) => run(rootHeaders(proof)) });
     else confirm({ title, body, action: "Delete", danger: true, typed: isVolume ? nameOf(file) : undefined, run });
   };
   const menu = (file: Content): MenuItem[] => {

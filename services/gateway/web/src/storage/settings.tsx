@@ -3,7 +3,7 @@ import { StorageConfigService, type StorageDefinition } from "../../gen/quorate/
 import { client } from "../api/client.js";
 import { isOn, parseProperties, withProperties } from "../api/properties.js";
 import { rootHeaders } from "../api/root-password.js";
-import { ROOT_ERRORS, RootPassword } from "../login/root-password.js";
+import { NO_PROOF, ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
 import { can, mayActAsRoot } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
 import { storages } from "../state/resources.js";
@@ -61,7 +61,7 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
         ?.split(/[,;\s]+/)
         .filter(Boolean)
         .sort() ?? [],
-    rootPassword: "",
+    ...NO_PROOF,
     enabled: !settings.has("disable") || !isOn(settings.get("disable") || "1"),
     content:
       settings
@@ -87,7 +87,7 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
     initial,
     errors: ROOT_ERRORS,
     fields: ({ reason, message }) =>
-      reason in ROOT_ERRORS ? "rootPassword" : reason === "STORAGE_INVALID" ? settingIn(message, inputs) : undefined,
+      reason === "STORAGE_INVALID" ? settingIn(message, inputs) : ROOT_FIELDS[reason],
     validate: ({ content, username, password }) => ({
       content: content.length === 0 && "Select at least one content type.",
       username: type === "cifs" && password && !username.trim() && "A password needs a user name.",
@@ -117,7 +117,7 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
       // Guest access has no password, and the mount rejects one without a user name.
       if (type === "cifs" && removed.includes("username")) removed.push("password");
       if (entries.length + removed.length === 0) return;
-      const headers = needsRoot(values) ? rootHeaders(values.rootPassword) : {};
+      const headers = needsRoot(values) ? rootHeaders(values) : {};
       const { warnings } = await client(StorageConfigService).updateStorage(
         { name, entries, delete: removed },
         { headers },

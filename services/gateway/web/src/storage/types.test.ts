@@ -21,5 +21,6 @@ test("a rejection is traced to its setting, whatever the storage is called", () 
 });
 
 test("any root password fits into a header", () => {
-  assert.deepEqual(Object.values(rootHeaders("ä\n😀")), ["w6QK8J+YgA=="]);
+  assert.deepEqual(Object.values(rootHeaders({ rootPassword: "ä\n😀" })), ["w6QK8J+YgA=="]);
+  assert.equal(rootHeaders({ rootPassword: "a", rootCode: "123 456" })["quorate-second-factor"], "123456");
 });

@@ -7,7 +7,7 @@ import { StorageResource_State as State } from "../../gen/quorate/usage/v1/usage
 import { client } from "../api/client.js";
 import { type ErrorTexts, errorText, isMissing, ReasonError } from "../api/errors.js";
 import { rootHeaders } from "../api/root-password.js";
-import { ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
+import { NO_PROOF, ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
 import { can } from "../state/permissions.js";
 import { storages } from "../state/resources.js";
 import { TaskLog } from "../tasks/log.js";
@@ -111,7 +111,7 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
       checksum: "",
       overwrite: false,
       verify: true,
-      rootPassword: "",
+      ...NO_PROOF,
     },
     validate(values) {
       const target = targets.find(({ name }) => name === values.storage);
@@ -140,7 +140,7 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
       const { checksum = "", algorithm = "" } = parseChecksum(values.checksum) ?? {};
       const destination = { storage, content, filename, overwrite, checksum, checksumAlgorithm: algorithm };
       const volumeId = `${storage}:${content}/${filename}`;
-      const credentials = needsRoot ? rootHeaders(values.rootPassword) : {};
+      const credentials = needsRoot ? rootHeaders(values) : {};
       try {
         // A browser may send the whole file before it reads a rejection.
         const exists =
