@@ -86,7 +86,12 @@ class FromTheBrowser(Lab):
             self.assertFalse(self.page.has("Start trial"))
             self.audit("interruption", ".dialog")
             self.page.click(f"Accept an interruption of the guest {interrupted}", "checkbox")
+        self.page.fill("Root password of hp1", PASSWORD)
         self.page.click("Start trial")
+
+    def start_trials(self):
+        self.page.fill("Root password of hp1", PASSWORD)
+        self.submit("Start trials")
 
     def discard(self):
         self.page.click("Discard")
@@ -118,7 +123,7 @@ class FromTheBrowser(Lab):
         page.click("Review")
         page.sees("iface vmbr0 inet static")
         self.audit("review", ".dialog.wide")
-        self.submit("Start trials")
+        self.start_trials()
         waiting = {host.name for host in self.hosts}
         while waiting:
             name = until("a trial", lambda: [n for n in waiting if page.has(f"Keep changes on {n}")], seen=page.text)[0]
@@ -247,7 +252,7 @@ class FromTheBrowser(Lab):
         self.assertFalse(page.has("Start trials"))
         page.click(f"Accept an interruption of the guest {VM}", "checkbox")
         page.click("Wait for my confirmation on each node", "checkbox")
-        self.submit("Start trials")
+        self.start_trials()
         self.outcome("Finished")
 
         for index in (1, 2):
@@ -258,7 +263,7 @@ class FromTheBrowser(Lab):
             page.picture("network-addresses")
             page.click("Review")
             page.click("Wait for my confirmation on each node", "checkbox")
-            self.submit("Start trials")
+            self.start_trials()
             self.outcome("Finished")
 
         page.go("/cluster/links")

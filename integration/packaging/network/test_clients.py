@@ -1,4 +1,4 @@
-"""Ansible, and proxmoxer with the requests of bpg's Terraform provider, change the network of a host."""
+"""Ansible, and proxmoxer with the requests of bpg's Terraform provider, prepare network changes for root."""
 
 import json
 import os
@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from hosts import Container, Lab
 from proxmoxer import ProxmoxAPI, ResourceException
-from wait import PATIENCE_SECONDS, until
+from wait import PATIENCE_SECONDS
 
 
 class FromClients(Lab):
@@ -35,9 +35,8 @@ class FromClients(Lab):
         token = {"user": user, "token_name": "test", "token_value": secret}
         return secret, ProxmoxAPI(cls.host.address, verify_ssl=str(cls.ca), timeout=PATIENCE_SECONDS, **token).nodes.hp1
 
-    def apply(self, **parameters):
-        task = self.node.tasks(self.node.network.put(**parameters))
-        self.assertEqual(until("the task", lambda: task.status.get().get("exitstatus")), "OK", task.log.get())
+    def apply(self, options=""):
+        self.host.sh(f"pvesh set /nodes/hp1/network {options}")
 
     def reads(self, name, expected):
         (entry,) = (one for one in self.node.network.get() if one["iface"] == name)
@@ -57,7 +56,9 @@ class FromClients(Lab):
     def test_ansible_changes_nothing_the_second_time(self):
         bridge = {"iface": "vmbr5", "iface_type": "bridge", "bridge_ports": "eth1", "cidr": "10.1.1.11/24"}
         bridge |= {"autostart": True, "bridge_vlan_aware": False, "comments": "Storage"}
-        self.assertEqual([self.ansible(**bridge), self.ansible(state="apply")], [True, True])
+        self.assertTrue(self.ansible(**bridge))
+        self.assertIn("only root can apply", self.ansible(state="apply", fails=True))
+        self.apply()
         self.assertTrue(self.ansible(**bridge, mtu=1400))
         self.apply()
         self.assertEqual(self.host.sh("cat /sys/class/net/vmbr5/mtu"), "1400\n")
@@ -71,8 +72,9 @@ class FromClients(Lab):
         self.apply()
         self.host.sh("qm create 100 --memory 16 --vga none --kvm 0 --net0 virtio,bridge=vmbr6; qm start 100")
         self.node.network.vmbr6.put(type="bridge", cidr="10.6.0.1/24")
-        self.assertRegex(self.ansible(state="apply", fails=True), r"running guests \(100\).*accept-interruption")
-        self.apply(**{"accept-interruption": 1})
+        rejection = self.host.sh("pvesh set /nodes/hp1/network 2>&1 || true")
+        self.assertRegex(rejection, r"running guests \(100\).*accept-interruption")
+        self.apply("--accept-interruption 1")
         self.assertIn("vmbr6", self.host.sh("ip -brief address show to 10.6.0.1"))
         self.host.sh("qm stop 100; qm destroy 100")
         self.node.network.vmbr6.delete()
@@ -121,6 +123,7 @@ class FromClients(Lab):
             (network.post, bridge | {"ovs_ports": "eth1"}, "^501"),
             (network.post, bridge | {"iface": "eth0"}, "interface already exists"),
             (network.vmbr9.delete, {}, "interface does not exist"),
+            (network.put, {}, "^403.*only root"),
             (auditor.network.post, bridge, "^403"),
             (auditor.network.put, {}, "^403"),
             (auditor.network.delete, {}, "^403"),

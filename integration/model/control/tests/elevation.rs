@@ -2,9 +2,16 @@
 
 use std::{fs, sync::Arc};
 
-use gatewayd::{auth::elevation::PASSWORD_HEADER, proxy::remote::BEHALF_HEADER};
+use gatewayd::{
+    auth::elevation::{PASSWORD_HEADER, SECOND_FACTOR_HEADER},
+    proxy::remote::BEHALF_HEADER,
+};
 use quorate_daemon::{Daemon, NodeConfig, Server, caller, client::DaemonChannel};
 use quorate_proto::{
+    access::v1::{CreateRecoveryKeysRequest, user_service_client::UserServiceClient},
+    cluster::v1::{
+        ApplyClusterNetworkRequest, ApplyNetworkRequest, network_service_client::NetworkServiceClient,
+    },
     gateway::v1::{RequestJoinTokenRequest, Role, access_service_client::AccessServiceClient},
     guest::v1::{
         self as api,
@@ -31,7 +38,9 @@ type Answer<T> = Result<Response<T>, Status>;
 struct Witness;
 
 fn testimony<T>(request: &Request<T>) -> Vec<String> {
-    assert!(!request.metadata().contains_key(PASSWORD_HEADER), "the password has left the gateway");
+    for header in [PASSWORD_HEADER, SECOND_FACTOR_HEADER] {
+        assert!(!request.metadata().contains_key(header), "{header} has left the gateway");
+    }
     let rights = if caller::sees_private(request) { "root" } else { "a login" };
     vec![format!("{} as {rights}", caller::of(request))]
 }
@@ -196,7 +205,7 @@ async fn wrong_passwords_count_together_with_those_of_joins() {
     let page = &scene.alice;
     for _ in 0..5 {
         assert_eq!(add(&page.channel, with("guessed", page.request(()))).await, "LOGIN_REFUSED");
-        let join = RequestJoinTokenRequest { root_password: "guessed".into(), node_name: String::new() };
+        let join = RequestJoinTokenRequest { root_password: "guessed".into(), ..Default::default() };
         let mut access = AccessServiceClient::new(page.channel.clone());
         assert_eq!(
             reason(&access.request_join_token(page.request(join)).await.unwrap_err()),
@@ -204,4 +213,52 @@ async fn wrong_passwords_count_together_with_those_of_joins() {
         );
     }
     assert_eq!(add(&page.channel, with(SECRET, page.request(()))).await, "TOO_MANY_ATTEMPTS");
+}
+
+#[tokio::test]
+async fn the_root_password_counts_only_with_the_second_factor_of_an_enabled_root() {
+    let scene = scene().await;
+    let page = &scene.alice;
+    let elevate = async |code: &str| {
+        let mut request = with(SECRET, page.request(()));
+        request.metadata_mut().insert(SECOND_FACTOR_HEADER, code.parse().unwrap());
+        add(&page.channel, request).await
+    };
+    let join = async |code: &str| {
+        let (root_password, second_factor) = (SECRET.into(), code.into());
+        let request = RequestJoinTokenRequest { root_password, node_name: "n3".into(), second_factor };
+        let issued = AccessServiceClient::new(scene.n1.remote(None).await).request_join_token(request).await;
+        issued.map_or_else(|status| reason(&status), |_| "issued".to_owned())
+    };
+    scene.world.cluster_store.put("domains.cfg", "pam: pam\n\ttfa type=oath\n");
+    assert_eq!([elevate("").await, join("").await], ["LOGIN_REFUSED"; 2]);
+
+    let request = CreateRecoveryKeysRequest { user: "root@pam".into(), ..Default::default() };
+    let keys = UserServiceClient::new(scene.n1.local()).create_recovery_keys(request).await;
+    let keys = keys.unwrap().into_inner().keys;
+    assert_eq!([elevate("").await, join("").await], ["SECOND_FACTOR_REQUIRED"; 2]);
+    assert_eq!([elevate(&keys[0]).await, join(&keys[1]).await], ["alice@pve as root", "issued"]);
+    assert_eq!([elevate(&keys[1]).await, join(&keys[0]).await], ["SECOND_FACTOR_REQUIRED"; 2]);
+
+    set_accounts(&scene.world, &["alice"], "user:root@pam:0:0::::::\nacl:1:/:alice@pve:Administrator:\n");
+    assert_eq!([elevate(&keys[2]).await, join(&keys[3]).await], ["LOGIN_REFUSED"; 2]);
+}
+
+#[tokio::test]
+async fn a_login_applies_a_network_change_only_with_the_root_password() {
+    let scene = scene().await;
+    let page = &scene.alice;
+    let are_reserved = async |dry_run: bool, credentials: &dyn Fn() -> Request<()>| {
+        let mut network = NetworkServiceClient::new(page.channel.clone());
+        // Both requests are invalid, so that no test changes a network.
+        let one = ApplyNetworkRequest { dry_run, digest: "stale".into(), ..Default::default() };
+        let all = ApplyClusterNetworkRequest { dry_run, nodes: vec!["n9".into()], ..Default::default() };
+        let one = network.apply_network(credentials().map(|()| one)).await.unwrap_err();
+        let all = network.apply_cluster_network(credentials().map(|()| all)).await.unwrap_err();
+        [one, all].map(|status| status.code() == tonic::Code::PermissionDenied)
+    };
+    assert_eq!(are_reserved(false, &|| page.request(())).await, [true; 2]);
+    assert_eq!(are_reserved(false, &|| as_token("script", ())).await, [true; 2]);
+    assert_eq!(are_reserved(true, &|| page.request(())).await, [false; 2]);
+    assert_eq!(are_reserved(false, &|| with(SECRET, page.request(()))).await, [false; 2]);
 }

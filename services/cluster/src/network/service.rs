@@ -1,7 +1,7 @@
 //! The gRPC methods.
 
 use network_core::{Action, Problem};
-use quorate_daemon::lease_extension;
+use quorate_daemon::{caller, lease_extension};
 use quorate_proto::cluster::v1::{self as api, network_service_server::NetworkService};
 use quorate_task::{Origin, Spec};
 use quorate_types::{NodeName, Reason};
@@ -140,6 +140,17 @@ impl Network {
     }
 }
 
+/// Rejects a trial that root has not authorized. Whoever changes a host's network can redirect its storage traffic to a guest, and so
+/// read other guests' data and supply hookscripts.
+fn require_root<T>(request: &Request<T>, is_dry_run: bool) -> Result<()> {
+    if is_dry_run || caller::sees_private(request) {
+        return Ok(());
+    }
+    let message = "only root can apply a change of a host's network; enter the root password in the web UI, or run \
+                   'pvenode network apply' on the node";
+    Err(Error::new(Code::PermissionDenied, Reason::OperatorOnly, message))
+}
+
 #[quorate_service_macro::service]
 impl NetworkService for Network {
     async fn get_host_network(
@@ -205,6 +216,7 @@ impl NetworkService for Network {
         &self,
         request: Request<api::ApplyNetworkRequest>,
     ) -> Result<Response<api::ApplyNetworkResponse>, Status> {
+        require_root(&request, request.get_ref().dry_run)?;
         let origin = Origin::of(&request)?;
         let response = self.apply(request.get_ref(), &origin.user).await?;
         Ok(self.respond(&origin, &response.procedure_id.clone(), response).await)
@@ -214,6 +226,7 @@ impl NetworkService for Network {
         &self,
         request: Request<api::ApplyClusterNetworkRequest>,
     ) -> Result<Response<api::ApplyClusterNetworkResponse>, Status> {
+        require_root(&request, request.get_ref().dry_run)?;
         let origin = Origin::of(&request)?;
         let response = rollout::start(self, request.get_ref(), &origin.user).await?;
         Ok(self.respond(&origin, &response.procedure_id.clone(), response).await)

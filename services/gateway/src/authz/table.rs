@@ -260,8 +260,10 @@ fn membership() -> Services {
             "quorate.cluster.v1.NetworkService",
             [
                 each("GetHostNetwork", audit_node),
-                each("EditNetwork RevertNetwork ApplyNetwork ConfirmNetwork", || node(Manage, &[SysModify])),
-                each("ApplyClusterNetwork", || cluster(Manage, &[SysModify])),
+                each("EditNetwork RevertNetwork ConfirmNetwork", || node(Manage, &[SysModify])),
+                // Without the password, clusterd allows only a dry run.
+                each("ApplyNetwork", || node(Manage, &[SysModify]).or_root_password()),
+                each("ApplyClusterNetwork", || cluster(Manage, &[SysModify]).or_root_password()),
                 each("ExtendLease", || only(NodeCertificate)),
             ],
         ),

@@ -12,7 +12,9 @@ import {
 } from "../../gen/quorate/cluster/v1/network_pb.js";
 import { client } from "../api/client.js";
 import { sentence } from "../api/errors.js";
+import { type RootProof, rootHeaders } from "../api/root-password.js";
 import { scrollable } from "../files/changes.js";
+import { NO_PROOF, ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
 import { nodes } from "../state/resources.js";
 import {
   Button,
@@ -62,6 +64,8 @@ function Diff({ node, diff, problems }: { node: string; diff: string; problems: 
   );
 }
 
+const WHY_ROOT = "A network change can redirect the storage traffic of a host.";
+
 /** Stands among VMIDs for the unknown clients of a storage server on the node. */
 const STORAGE_CLIENTS = 0;
 
@@ -105,9 +109,13 @@ function Apply({ node, network, reload, close }: Target & { close: () => void })
   const acceptedGuests = interrupted(network.problems);
   const request = { digest: network.digest, requireConfirmation: true, acceptedGuests };
   const form = useForm({
-    initial: { accepts: false },
-    submit: async () =>
-      void (await client(NetworkService, node).applyNetwork(request, { timeoutMs: 30_000 }).finally(reload)),
+    initial: { accepts: false, ...NO_PROOF },
+    errors: ROOT_ERRORS,
+    fields: ROOT_FIELDS,
+    async submit(proof) {
+      const options = { timeoutMs: 30_000, headers: rootHeaders(proof) };
+      await client(NetworkService, node).applyNetwork(request, options).finally(reload);
+    },
   });
   return (
     <FormDialog
@@ -123,6 +131,7 @@ function Apply({ node, network, reload, close }: Target & { close: () => void })
       </p>
       <p>If you are changing the address that this page uses, open the page on another node first.</p>
       <Interruption form={form} guests={acceptedGuests} />
+      <RootPassword form={form} why={WHY_ROOT} />
     </FormDialog>
   );
 }
@@ -160,11 +169,16 @@ export function Pending({ node, network, reload, editable }: Target & { editable
 
 function Review(props: {
   plans: NodeNetworkPlan[];
-  start: (asks: boolean, acceptedGuests: number[]) => Promise<void>;
+  start: (asks: boolean, acceptedGuests: number[], proof: RootProof) => Promise<void>;
   close: () => void;
 }) {
   const guests = interrupted(props.plans.flatMap(({ warnings }) => warnings));
-  const form = useForm({ initial: { asks: true, accepts: false }, submit: ({ asks }) => props.start(asks, guests) });
+  const form = useForm({
+    initial: { asks: true, accepts: false, ...NO_PROOF },
+    errors: ROOT_ERRORS,
+    fields: ROOT_FIELDS,
+    submit: ({ asks, ...proof }) => props.start(asks, guests, proof),
+  });
   const disabled =
     (props.plans.every(({ diff }) => !diff) && "There is nothing to change.") ||
     unaccepted(guests, form.values.accepts);
@@ -183,6 +197,7 @@ function Review(props: {
       </p>
       <CheckField form={form} name="asks" label="Wait for my confirmation on each node" />
       <Interruption form={form} guests={guests} />
+      <RootPassword form={form} why={WHY_ROOT} />
       {props.plans.map(({ node, diff, warnings }) => (
         <section key={node}>
           <h3>{node}</h3>
@@ -209,9 +224,9 @@ export async function submitEdit(
   const request = { nodes: names, nodeEdits: names.map((node) => ({ node, edits: [editOf(node)] })) };
   // The dry run names the guests, and the review asks about them.
   const { plans } = await service.applyClusterNetwork({ ...request, dryRun: true, acceptInterruption: true });
-  const start = (requireConfirmation: boolean, acceptedGuests: number[]) =>
+  const start = (requireConfirmation: boolean, acceptedGuests: number[], proof: RootProof) =>
     service
-      .applyClusterNetwork({ ...request, requireConfirmation, acceptedGuests })
+      .applyClusterNetwork({ ...request, requireConfirmation, acceptedGuests }, { headers: rootHeaders(proof) })
       .finally(target.reload)
       .then(closeForm);
   openDialog((close) => <Review plans={plans} start={start} close={close} />);
