@@ -34,12 +34,15 @@ test("a truncated detail leaves the message", () => {
   }
 });
 
-test("remedies for the command line are dropped", () => {
-  assert.equal(sentence("guest 1 is running; add --online for a live migration"), "Guest 1 is running.");
-  assert.equal(
-    sentence("net0: no such bridge; run 'qm set 1'; choose another"),
-    "net0: no such bridge; choose another.",
-  );
+test("every remedy is kept", () => {
+  for (const message of [
+    "scsi0: qcow2 images cannot be replicated; move the disk with --format raw",
+    "net0: no such bridge; run 'qm set 1'; choose another",
+    "hp2: it is offline; start it, or run 'pvecm expected 1'",
+  ]) {
+    assert.equal(sentence(message), `${message}.`);
+  }
+  assert.equal(sentence("guest 1 is running; add --online"), "Guest 1 is running; add --online.");
 });
 
 test("only a missing answer counts as silence", () => {

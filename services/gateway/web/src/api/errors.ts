@@ -90,14 +90,11 @@ const TEXTS: ErrorTexts = {
     privilege && path ? `You need the privilege ${privilege} on ${path}.` : sentence(message),
 };
 
-const COMMAND_LINE = /(^|[\s'`(])--[a-z]|['`](qm|pct|pvecm|pvesm|pveum|pvenode|ha-manager|pve-firewall|vzdump) /;
-
-/** A server message as a sentence, without the remedies that only apply to the command line. */
+/** A server message as a sentence. It stays whole, since even a remedy for the command line shows the way out. */
 export function sentence(message: string): string {
-  const [cause = "", ...remedies] = message.trim().split("; ");
-  const kept = [cause, ...remedies.filter((remedy) => !COMMAND_LINE.test(remedy))].join("; ");
+  const text = message.trim();
   // A leading name or key, such as `net0:`, keeps its case.
-  const capitalized = /^[a-z]+ /.test(kept) ? kept.charAt(0).toUpperCase() + kept.slice(1) : kept;
+  const capitalized = /^[a-z]+ /.test(text) ? text.charAt(0).toUpperCase() + text.slice(1) : text;
   return /[.!?]$/.test(capitalized) ? capitalized : `${capitalized || "The request failed"}.`;
 }
 

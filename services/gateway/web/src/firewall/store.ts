@@ -41,7 +41,7 @@ export const FORM_ERRORS: { fields: (failure: Failure) => string | undefined; er
         message
           .replace("add -p tcp or -p udp", "choose tcp or udp")
           .replace("-p icmp or -p icmpv6", "the protocol icmp or icmpv6")
-          .replace(/; add it to .*/, ""),
+          .replace(/; add it to .*, or correct/, "; create it first, or correct"),
       ),
   },
 };

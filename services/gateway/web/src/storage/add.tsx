@@ -86,7 +86,7 @@ export function AddStorage({ close }: { close: () => void }) {
         sentence(
           message
             .replace(/^.*?on this node:/, `the storage does not work on ${tester(form.values)}:`)
-            .replace(/; to add it all the same.*$/, ""),
+            .replace("use --disable 1 or --nodes", "select only the nodes on which it works"),
         ),
     },
     fields: (failure) => fieldOf(failure, form.values.type),
