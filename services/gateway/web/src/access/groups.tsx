@@ -45,7 +45,8 @@ function GroupDialog({ group, close }: { group?: Group; close: () => void }) {
     fields: { ACCESS_ENTRY_EXISTS: "id" },
     async submit(values) {
       const request = { id: values.id.trim(), comment: values.comment };
-      await change<unknown>(values.exists ? userApi.updateGroup(request) : userApi.createGroup(request));
+      if (!values.exists) await change(userApi.createGroup(request));
+      else if (!group || values.comment !== comment) await change(userApi.updateGroup(request));
       form.set("exists", true);
       await setMembers(request.id, values.members, members);
     },

@@ -2,6 +2,7 @@
 import { useState } from "preact/hooks";
 
 import type { Pool } from "../../gen/quorate/access/v1/permission_pb.js";
+import { changedFields } from "../api/edits.js";
 import { can, canSomewhere } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
 import { findGuest, guestKind, guestLabel, guests, type PoolProps, storages } from "../state/resources.js";
@@ -179,7 +180,9 @@ function PoolDialog({ pool, close }: { pool?: Pool; close: () => void }) {
     fields: { ACCESS_ENTRY_EXISTS: "id", POOL_UNKNOWN: "id" },
     submit: ({ id, comment }) =>
       change<unknown>(
-        pool ? permissionApi.updatePool({ id, comment }) : permissionApi.createPool({ id: id.trim(), comment }),
+        pool
+          ? permissionApi.updatePool({ id, ...changedFields(pool, { comment }) })
+          : permissionApi.createPool({ id: id.trim(), comment }),
       ),
   });
   return (

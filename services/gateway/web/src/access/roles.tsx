@@ -1,5 +1,6 @@
 // Roles: the built-in ones, and custom sets of privileges.
 import type { Role } from "../../gen/quorate/access/v1/permission_pb.js";
+import { existing, rebasedList } from "../api/edits.js";
 import { can } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
 import {
@@ -48,10 +49,11 @@ function RoleDialog({
   const form = useForm({
     initial: { id, privileges },
     fields: { ACCESS_ENTRY_EXISTS: "id" },
-    submit: (values) =>
-      change<unknown>(
-        id ? permissionApi.updateRole(values) : permissionApi.createRole({ ...values, id: values.id.trim() }),
-      ),
+    async submit(values) {
+      if (!id) return change(permissionApi.createRole({ ...values, id: values.id.trim() }));
+      const current = existing((await permissionApi.listRoles({ id })).roles[0]).privileges;
+      return change(permissionApi.updateRole({ id, privileges: rebasedList(privileges, values.privileges, current) }));
+    },
   });
   return (
     <FormDialog title={id ? `Edit role ${id}` : "Add role"} form={form} close={close} action={id ? "Save" : "Add"} wide>

@@ -2,6 +2,7 @@
 import { useState } from "preact/hooks";
 
 import type { CreateTokenResponse, Token } from "../../gen/quorate/access/v1/user_pb.js";
+import { changedFields } from "../api/edits.js";
 import { can } from "../state/permissions.js";
 import { session } from "../state/session.js";
 import {
@@ -82,7 +83,11 @@ function TokenDialog({ token, owners = [], close }: { token?: Token; owners?: st
     initial,
     fields: { ACCESS_ENTRY_EXISTS: "name" },
     async submit({ user, name, expires, ...rest }) {
-      const request = { user, name: name.trim(), settings: { ...rest, expires: expiryOf(expires, initial.expires) } };
+      const settings = {
+        ...(token ? changedFields(initial, rest) : rest),
+        expires: expiryOf(expires, initial.expires),
+      };
+      const request = { user, name: name.trim(), settings };
       if (token) return change(userApi.updateToken(request));
       setCreated(await change(userApi.createToken(request)));
       return false;

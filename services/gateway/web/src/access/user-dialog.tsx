@@ -2,6 +2,7 @@
 import { useState } from "preact/hooks";
 
 import type { User } from "../../gen/quorate/access/v1/user_pb.js";
+import { changedFields, existing, rebasedList } from "../api/edits.js";
 import { can } from "../state/permissions.js";
 import { loginNotice, renew, session } from "../state/session.js";
 import {
@@ -50,10 +51,12 @@ export function UserDialog({ user, close }: { user?: User; close: () => void }) 
     fields: { ACCESS_ENTRY_EXISTS: "user" },
     async submit({ user: typed, password, repeatPassword: _, role, groups: names, expires, ...texts }) {
       const name = typed.trim();
+      const wanted = async () =>
+        user ? rebasedList(groups, names, existing((await userApi.listUsers({ id })).users[0]).groups) : names;
       const settings = {
-        ...texts,
+        ...(user ? changedFields(initial, texts) : texts),
         expires: expiryOf(expires, initial.expires),
-        groups: String(names) === String(groups) ? undefined : { names },
+        groups: String(names) === String(groups) ? undefined : { names: await wanted() },
       };
       if (user || created) await change(userApi.updateUser({ user: name, settings }));
       else await change(userApi.createUser({ user: name, settings, password }));

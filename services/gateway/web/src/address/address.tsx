@@ -7,6 +7,7 @@ import {
   FloatingAddressNode_State as State,
 } from "../../gen/quorate/cluster/v1/floating_address_pb.js";
 import { client } from "../api/client.js";
+import { existing, rebased } from "../api/edits.js";
 import { sentence } from "../api/errors.js";
 import { can } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
@@ -64,22 +65,26 @@ export function ContinueThere({ status: { address, holder } }: { status: GetFloa
   );
 }
 
+const valuesOf = (address?: FloatingAddress) => ({
+  ipv4: address?.ipv4 ?? "",
+  ipv6: address?.ipv6 ?? "",
+  interface: address?.interface ?? "",
+  names: address?.dnsNames.join(", ") ?? "",
+});
+
 function AddressDialog({ address, saved, close }: { address?: FloatingAddress; saved: () => void; close: () => void }) {
   const lacksPrefix = (text: string) => text.trim() !== "" && !/\/\d+$/.test(text.trim());
   const form = useForm({
-    initial: {
-      ipv4: address?.ipv4 ?? "",
-      ipv6: address?.ipv6 ?? "",
-      interface: address?.interface ?? "",
-      names: address?.dnsNames.join(", ") ?? "",
-    },
+    initial: valuesOf(address),
     validate: ({ ipv4, ipv6 }) => ({
       ipv4: `${ipv4}${ipv6}`.trim()
         ? lacksPrefix(ipv4) && "Add the prefix length, such as /24."
         : "Enter an IPv4 address, an IPv6 address, or both.",
       ipv6: lacksPrefix(ipv6) && "Add the prefix length, such as /64.",
     }),
-    async submit(values) {
+    async submit(edited) {
+      const current = (await client(FloatingAddressService).getFloatingAddress({})).address;
+      const values = rebased(valuesOf(address), edited, valuesOf(address ? existing(current) : current));
       const { warnings } = await client(FloatingAddressService).setFloatingAddress({
         address: {
           ipv4: values.ipv4.trim(),

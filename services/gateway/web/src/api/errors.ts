@@ -78,13 +78,16 @@ export function isSilent(error: unknown): boolean {
 
 const OUTDATED = "The node runs an older release, which cannot do this. Upgrade it first.";
 
+const CHANGED = "Somebody else changed this in the meantime. Review the current state, then retry.";
+
 const TEXTS: ErrorTexts = {
   UNKNOWN_METHOD: OUTDATED,
   UNIMPLEMENTED: OUTDATED,
   NOT_QUORATE: "The cluster has no quorum, so nothing can be changed. Bring enough nodes back, then retry.",
   OUTCOME_UNKNOWN: "The cluster did not confirm the change. Check whether it took effect before you retry.",
   UNAUTHENTICATED: "Your session had ended. Retry after you have logged in.",
-  VERSION_MISMATCH: "Somebody else changed this in the meantime. Review the current state, then retry.",
+  VERSION_MISMATCH: CHANGED,
+  DIGEST_MISMATCH: CHANGED,
   GUEST_ELSEWHERE: "The guest has just moved to another node. Retry.",
   PERMISSION_DENIED: ({ metadata: { privilege, path }, message }) =>
     privilege && path ? `You need the privilege ${privilege} on ${path}.` : sentence(message),

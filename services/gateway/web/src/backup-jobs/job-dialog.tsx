@@ -4,7 +4,8 @@ import { useState } from "preact/hooks";
 import { type BackupJob, BackupJobService } from "../../gen/quorate/guest/v1/job_pb.js";
 import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../api/client.js";
-import { sentence } from "../api/errors.js";
+import { existing, rebased } from "../api/edits.js";
+import { reasonOf, sentence } from "../api/errors.js";
 import { COMPRESSIONS, MODES } from "../guests/backups/options.js";
 import { can } from "../state/permissions.js";
 import { guestKind, guestLabel, guests, nodes, pools, storages } from "../state/resources.js";
@@ -102,6 +103,25 @@ function GuestPicker({
   );
 }
 
+/** Applies the user's changes to the job as it is now, and returns the warnings. */
+async function updateJob(seen: BackupJob, values: JobValues): Promise<string[]> {
+  const { jobs, digest } = await client(BackupJobService).listBackupJobs({});
+  const current = settingsOfJob(existing(jobs.find(({ id }) => id === seen.id)));
+  const entries = changedEntries(current, rebased(valuesOf(settingsOfJob(seen)), values, valuesOf(current)));
+  return (await client(BackupJobService).setBackupJob({ id: seen.id, entries, digest })).warnings;
+}
+
+/** Creates a job, and returns the warnings. Every attempt of a dialog has the same `generatedId`, so a retry adds none. */
+async function addJob(values: JobValues & { id: string }, generatedId: string): Promise<string[]> {
+  const entries = Object.entries(settingsOf(values)).flatMap(([key, value]) => (value ? [{ key, value }] : []));
+  try {
+    return (await client(BackupJobService).setBackupJob({ id: values.id || generatedId, entries, add: true })).warnings;
+  } catch (error) {
+    if (values.id || reasonOf(error) !== "JOB_EXISTS") throw error;
+    return [`the earlier attempt has already created job ${generatedId}`];
+  }
+}
+
 /** Edits `job`, or creates one. */
 export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () => void; close: () => void }) {
   const usable = storages.value
@@ -117,6 +137,7 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
   ];
   const stored = job ? settingsOfJob(job) : { ...NEW_JOB, storage: targets[0]?.value ?? "" };
   const initial: JobValues & { id: string } = { ...valuesOf(stored), id: job?.id ?? "" };
+  const [generatedId] = useState(() => `backup-${crypto.randomUUID().slice(0, 13)}`);
   const form = useForm({
     initial,
     draft: job ? undefined : "backup-job",
@@ -133,10 +154,7 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
       ({ JOB_EXISTS: "id", STORAGE_UNKNOWN: "storage", POOL_UNKNOWN: "pool" })[reason] ??
       (message.includes("invalid schedule") ? "schedule" : message.includes("mailto") ? "mailto" : undefined),
     submit: async (values) => {
-      const entries = job
-        ? changedEntries(stored, values)
-        : Object.entries(settingsOf(values)).flatMap(([key, value]) => (value ? [{ key, value }] : []));
-      const { warnings } = await client(BackupJobService).setBackupJob({ id: values.id, entries, add: !job });
+      const warnings = await (job ? updateJob(job, values) : addJob(values, generatedId));
       for (const warning of warnings) toast(sentence(warning), "warn");
       saved();
     },

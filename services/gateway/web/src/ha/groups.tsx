@@ -1,6 +1,7 @@
 // HA groups: the nodes that resources prefer.
 import { type Group, HaService, type Resource } from "../../gen/quorate/ha/v1/ha_pb.js";
 import { client } from "../api/client.js";
+import { existing, rebased } from "../api/edits.js";
 import { isOn } from "../api/properties.js";
 import { can } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
@@ -22,7 +23,8 @@ import {
 import { describeNodes, NodeFields, nodeValues, printNodes } from "./node-fields.js";
 import { changes, setting } from "./settings.js";
 
-function GroupDialog({ group, saved, close }: { group?: Group; saved: () => void; close: () => void }) {
+/** The stored settings of a group, and the values of its form. */
+function read(group?: Group) {
   const stored = Object.fromEntries(
     ["nodes", "restricted", "nofailback", "comment"].map((key) => [key, setting(group?.settings, key)]),
   );
@@ -32,22 +34,30 @@ function GroupDialog({ group, saved, close }: { group?: Group; saved: () => void
     failback: !isOn(stored.nofailback),
     comment: stored.comment ?? "",
   };
+  return { stored, values: Object.assign(base, nodeValues(stored.nodes ?? "")) };
+}
+
+function GroupDialog({ group, saved, close }: { group?: Group; saved: () => void; close: () => void }) {
+  const initial = read(group).values;
   const form = useForm({
-    initial: Object.assign(base, nodeValues(stored.nodes ?? "")),
+    initial,
     validate: ({ name, nodes }) => ({
       name: !/^[\w-]+$/.test(name) && "Use letters, digits, '-' and '_'.",
       nodes: !nodes.length && "Select at least one node.",
     }),
     errors: { HA_GROUP_EXISTS: "A group with this name already exists." },
     fields: { HA_GROUP_EXISTS: "name", NODE_UNKNOWN: "nodes" },
-    submit: async (values) => {
-      const settings = changes(stored, {
+    submit: async (edited) => {
+      const listed = group && (await client(HaService).listGroups({}));
+      const current = read(listed && existing(listed.groups.find(({ name }) => name === edited.name)));
+      const values = rebased(initial, edited, current.values);
+      const settings = changes(current.stored, {
         nodes: printNodes(values),
         restricted: values.restricted ? "1" : "",
         nofailback: values.failback ? "" : "1",
         comment: values.comment,
       });
-      await client(HaService).setGroup({ name: values.name, settings, add: !group });
+      await client(HaService).setGroup({ name: values.name, settings, add: !group, digest: listed?.digest });
       saved();
     },
   });

@@ -1,4 +1,6 @@
 // Putting a guest under HA, and its HA settings.
+import { useState } from "preact/hooks";
+
 import { type Group, HaService, type Resource, type Service } from "../../gen/quorate/ha/v1/ha_pb.js";
 import { PlacementService, ExplainGuestRequest_Scenario as Scenario } from "../../gen/quorate/ha/v1/placement_pb.js";
 import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
@@ -105,17 +107,16 @@ interface Props {
   close: () => void;
 }
 
+function settingsOf(resource?: Resource): typeof DEFAULTS {
+  const present = Object.keys(DEFAULTS).map((key) => [key, setting(resource?.settings, key)]);
+  const settings = { ...DEFAULTS, ...Object.fromEntries(present.filter(([, value]) => value)) };
+  return settings.state === "enabled" ? { ...settings, state: "started" } : settings;
+}
+
 /** Adds an HA resource, or edits one. */
 export function ResourceDialog({ guest: given, resource, service, groups, close }: Props) {
-  const stored = {
-    ...DEFAULTS,
-    ...Object.fromEntries(
-      Object.keys(DEFAULTS)
-        .map((key) => [key, setting(resource?.settings, key)])
-        .filter(([, value]) => value),
-    ),
-  } as typeof DEFAULTS;
-  if (stored.state === "enabled") stored.state = "started";
+  // A reconnect reloads `resource`, but not the form, whose changes are relative to what it first showed.
+  const [stored] = useState(() => settingsOf(resource));
   const candidates = given || resource ? [] : guests.value.filter((guest) => !guest.haState && !guest.template);
   const form = useForm({
     initial: {

@@ -3,6 +3,7 @@ import { useState } from "preact/hooks";
 
 import { HaService, type Resource, type Rule } from "../../gen/quorate/ha/v1/ha_pb.js";
 import { client } from "../api/client.js";
+import { existing, rebased } from "../api/edits.js";
 import { sentence } from "../api/errors.js";
 import { isOn } from "../api/properties.js";
 import { findGuest, guestLabel } from "../state/resources.js";
@@ -72,13 +73,12 @@ interface Props {
   close: () => void;
 }
 
-/** The form. A stored rule keeps its type. */
-export function RuleDialog({ rule, resources, saved, close }: Props) {
+/** The stored settings of a rule, and the values of its form. */
+function read(rule: Rule | undefined, sids: string[]) {
   const stored = Object.fromEntries(
     ["resources", "nodes", "strict", "affinity", "comment"].map((key) => [key, setting(rule?.settings, key)]),
   );
   stored.disable = rule?.disabled ? "1" : "";
-  const sids = resources.map(({ sid }) => sid);
   const sidByVmid = new Map(sids.map((sid) => [vmidOf(sid), sid]));
   const base = {
     name: rule?.name ?? "",
@@ -88,8 +88,15 @@ export function RuleDialog({ rule, resources, saved, close }: Props) {
     enabled: !rule?.disabled,
     comment: stored.comment ?? "",
   };
+  return { stored, values: Object.assign(base, nodeValues(stored.nodes ?? "")) };
+}
+
+/** The form. A stored rule keeps its type. */
+export function RuleDialog({ rule, resources, saved, close }: Props) {
+  const sids = resources.map(({ sid }) => sid);
+  const initial = read(rule, sids).values;
   const form = useForm({
-    initial: Object.assign(base, nodeValues(stored.nodes ?? "")),
+    initial,
     validate: ({ name, kind, guests, nodes }) => ({
       name: !rule && !/^[a-z][\w-]+$/i.test(name) && "Use two or more letters, digits, '-' or '_', a letter first.",
       guests:
@@ -100,16 +107,20 @@ export function RuleDialog({ rule, resources, saved, close }: Props) {
     }),
     errors: { HA_RULE_EXISTS: "A rule with this name already exists." },
     fields: { HA_RULE_EXISTS: "name", HA_RESOURCE_UNKNOWN: "guests", NODE_UNKNOWN: "nodes" },
-    submit: async (values) => {
+    submit: async (edited) => {
+      const listed = rule && (await client(HaService).listRules({}));
+      const current = read(listed && existing(listed.rules.find(({ name }) => name === edited.name)), sids);
+      const values = rebased(initial, edited, current.values);
       const { name, kind } = values;
-      const settings = changes(stored, {
+      const settings = changes(current.stored, {
         resources: values.guests.join(","),
         ...(kind === "nodes" ? { nodes: printNodes(values), strict: values.strict ? "1" : "" } : { affinity: kind }),
         disable: values.enabled ? "" : "1",
         comment: values.comment,
       });
       const type = kind === "nodes" ? "node-affinity" : "resource-affinity";
-      if (settings.length > 0) await client(HaService).setRule({ name, type, settings, add: !rule });
+      if (settings.length > 0)
+        await client(HaService).setRule({ name, type, settings, add: !rule, digest: listed?.digest });
       saved();
     },
   });

@@ -1,6 +1,7 @@
 // The settings of a storage and its removal.
 import { StorageConfigService, type StorageDefinition } from "../../gen/quorate/guest/v1/storage_pb.js";
 import { client } from "../api/client.js";
+import { existing, rebased } from "../api/edits.js";
 import { isOn, parseProperties, withProperties } from "../api/properties.js";
 import { rootHeaders } from "../api/root-password.js";
 import { NO_PROOF, ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
@@ -48,12 +49,12 @@ function hostValues(settings: Map<string, string>): HostValues {
   return Object.fromEntries(stored);
 }
 
-function Settings({ definition, close }: { definition: StorageDefinition; close: () => void }) {
-  const { name, type } = definition;
+/** The values of the form for a definition. */
+function valuesOf(definition: StorageDefinition) {
+  const { name } = definition;
   const settings = settingsOf(definition);
-  const inputs = (TYPES[type]?.inputs ?? []).filter(({ key }) => !FIXED.includes(key));
   const kept = parseProperties(settings.get("prune-backups") ?? "");
-  const initial = {
+  return {
     ...hostValues(settings),
     nodes:
       settings
@@ -75,6 +76,12 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
     limit: parseProperties(settings.get("bwlimit") ?? "").get("migration") ?? "",
     ...(Object.fromEntries(PERIODS.map((period) => [period, kept.get(`keep-${period}`) ?? ""])) as Retention),
   };
+}
+
+function Settings({ definition, close }: { definition: StorageDefinition; close: () => void }) {
+  const { name, type } = definition;
+  const inputs = (TYPES[type]?.inputs ?? []).filter(({ key }) => !FIXED.includes(key));
+  const initial = valuesOf(definition);
   /** The changes that need the root password. */
   const reserved = (values: typeof initial): Record<string, string> => ({
     ...Object.fromEntries(
@@ -92,15 +99,19 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
       content: content.length === 0 && "Select at least one content type.",
       username: type === "cifs" && password && !username.trim() && "A password needs a user name.",
     }),
-    async submit(values) {
-      // Only what the user changed is sent, so concurrent changes of other keys survive.
+    async submit(edited) {
+      // Only what the user changed is sent. A key that holds several values keeps the others as they are now.
       const changed = (...fields: (keyof typeof initial)[]) =>
-        fields.some((field) => String(values[field]) !== String(initial[field]));
+        fields.some((field) => String(edited[field]) !== String(initial[field]));
+      const config = await client(StorageConfigService).getStorageConfig({});
+      const current = existing(config.storages.find((storage) => storage.name === name));
+      const [settings, values] = [settingsOf(current), rebased(initial, edited, valuesOf(current))];
       const retention = PERIODS.filter((period) => Number(values[period]) > 0).map(
         (period) => `keep-${period}=${Number(values[period])}`,
       );
       const wanted = {
-        ...reserved(values),
+        ...reserved(edited),
+        ...("nodes" in reserved(edited) && { nodes: values.nodes.join(",") }),
         disable: changed("enabled") && (values.enabled ? "" : "1"),
         content: changed("content") && values.content.join(","),
         comment: changed("comment") && values.comment.trim(),
@@ -117,13 +128,13 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
       // Guest access has no password, and the mount rejects one without a user name.
       if (type === "cifs" && removed.includes("username")) removed.push("password");
       if (entries.length + removed.length === 0) return;
-      const headers = needsRoot(values) ? rootHeaders(values) : {};
+      const headers = needsRoot(edited) ? rootHeaders(edited) : {};
       const { warnings } = await client(StorageConfigService).updateStorage(
-        { name, entries, delete: removed },
+        { name, entries, delete: removed, digest: config.digest },
         { headers },
       );
       report(`Storage ${name} was saved.`, warnings);
-      if (initial.enabled && !values.enabled) navigate(href.cluster("storage"));
+      if (initial.enabled && !edited.enabled) navigate(href.cluster("storage"));
     },
   });
   const keep = (period: keyof Retention) => (
