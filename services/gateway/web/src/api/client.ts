@@ -10,9 +10,16 @@ export function whenUnauthenticated(handler: () => void): void {
   onUnauthenticated = handler;
 }
 
-function interceptor(node: string): Interceptor {
+/** A guest as the user saw it. A node of an earlier release reports no incarnation. */
+export interface SeenGuest {
+  vmid: number;
+  incarnation?: bigint;
+}
+
+function interceptor(node: string, guest?: SeenGuest): Interceptor {
   return (next) => async (request) => {
     if (node) request.header.set("quorate-node", node);
+    if (guest?.incarnation !== undefined) request.header.set("quorate-guest", `${guest.vmid}/${guest.incarnation}`);
     try {
       return await next(request);
     } catch (error) {
@@ -23,14 +30,17 @@ function interceptor(node: string): Interceptor {
   };
 }
 
+/** The client for changes of `guest`. Its calls fail with `GUEST_REPLACED` instead of reaching a later guest. */
+export function guestClient<S extends DescService>(service: S, guest: SeenGuest | undefined, node = ""): Client<S> {
+  const transport = createGrpcWebTransport({ baseUrl: location.origin, interceptors: [interceptor(node, guest)] });
+  return createClient(service, transport);
+}
+
 const clients = new Map<string, unknown>();
 
 /** The client of a service, on `node` if one is given. */
 export function client<S extends DescService>(service: S, node = ""): Client<S> {
   const key = `${service.typeName} ${node}`;
-  if (!clients.has(key)) {
-    const transport = createGrpcWebTransport({ baseUrl: location.origin, interceptors: [interceptor(node)] });
-    clients.set(key, createClient(service, transport));
-  }
+  if (!clients.has(key)) clients.set(key, guestClient(service, undefined, node));
   return clients.get(key) as Client<S>;
 }

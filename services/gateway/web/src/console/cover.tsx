@@ -3,7 +3,7 @@ import type { ComponentChildren } from "preact";
 
 import { GuestService } from "../../gen/quorate/guest/v1/guest_pb.js";
 import { GuestResource_State } from "../../gen/quorate/usage/v1/usage_pb.js";
-import { client } from "../api/client.js";
+import { guestClient } from "../api/client.js";
 import { type ErrorTexts, errorText } from "../api/errors.js";
 import { canGuest } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
@@ -55,7 +55,7 @@ function Stopped({ guest }: GuestProps) {
   const start = () =>
     runTask(
       `Start ${guestKind(guest)} ${vmid}`,
-      (options) => client(GuestService).start({ vmid, handToHa: true }, options),
+      (options) => guestClient(GuestService, guest).start({ vmid, handToHa: true }, options),
       { quiet: true },
     );
   const action = canGuest(guest, "VM.PowerMgmt") && (

@@ -107,13 +107,15 @@ function OtherProblems({
 interface ViewProps {
   kind: Firewall["kind"];
   path: string;
+  /** The guest whose file it is. */
+  guest?: GuestProps["guest"];
   mayEdit: boolean;
   /** The nodes that apply the file. */
   nodes: string[];
   nics?: { name: string; isFiltered: boolean }[];
 }
 
-function View({ kind, path, mayEdit, nodes, nics = [] }: ViewProps) {
+function View({ kind, path, guest, mayEdit, nodes, nics = [] }: ViewProps) {
   const load = async (signal: AbortSignal) => {
     const [own, cluster] = await Promise.all([
       readFile(path, signal),
@@ -122,7 +124,7 @@ function View({ kind, path, mayEdit, nodes, nics = [] }: ViewProps) {
     return { file: own, policies: kind === "node" ? cluster : own };
   };
   const query = useQuery(load, [path], { watch: [path, CLUSTER_FILE] });
-  const save = (...edits: Edit[]) => saveEdits(path, edits).finally(query.reload);
+  const save = (...edits: Edit[]) => saveEdits(path, edits, guest).finally(query.reload);
   const tab = TABS_OF[kind].find((tab) => tab === route.value.rest[0]) ?? "rules";
   return (
     <Loaded query={query}>
@@ -171,6 +173,7 @@ export function GuestFirewall({ guest }: GuestProps) {
       {(nics) => (
         <View
           kind="guest"
+          guest={guest}
           path={`firewall/${guest.vmid}.fw`}
           mayEdit={canGuest(guest, "VM.Config.Network")}
           nodes={[guest.node]}

@@ -1,6 +1,6 @@
 // Reads and edits a firewall file through filterd.
 import { FirewallService } from "../../gen/quorate/firewall/v1/firewall_pb.js";
-import { client } from "../api/client.js";
+import { client, guestClient, type SeenGuest } from "../api/client.js";
 import { type ErrorTexts, type Failure, reasonOf, sentence } from "../api/errors.js";
 import type { Edit, FirewallFile } from "./file.js";
 
@@ -23,9 +23,9 @@ export interface Firewall {
 export const readFile = (path: string, signal: AbortSignal) => client(FirewallService).getRules({ path }, { signal });
 
 /** Applies edits, all or none. */
-export async function saveEdits(path: string, edits: Edit[]): Promise<void> {
+export async function saveEdits(path: string, edits: Edit[], guest?: SeenGuest): Promise<void> {
   try {
-    await client(FirewallService).editRules({ path, edits });
+    await guestClient(FirewallService, guest).editRules({ path, edits });
   } catch (error) {
     if (reasonOf(error) !== "DIGEST_MISMATCH") throw error;
     throw new Error("Someone else has changed this list, so nothing was saved. Start again from the current list.");

@@ -4,7 +4,7 @@ import { useState } from "preact/hooks";
 import { type Group, HaService, type Resource, type Service } from "../../gen/quorate/ha/v1/ha_pb.js";
 import { PlacementService, ExplainGuestRequest_Scenario as Scenario } from "../../gen/quorate/ha/v1/placement_pb.js";
 import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
-import { client } from "../api/client.js";
+import { client, guestClient } from "../api/client.js";
 import { isMissing, sentence } from "../api/errors.js";
 import type { GuestDialogProps } from "../guests/actions/menu.js";
 import { titleOf } from "../guests/actions/rules.js";
@@ -15,6 +15,7 @@ import { JobState } from "../replication/state.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { can, canGuest } from "../state/permissions.js";
 import { findGuest, guestLabel, guests, isRunning } from "../state/resources.js";
+import { useSeenGuest } from "../state/seen-guest.js";
 import {
   Advanced,
   Button,
@@ -61,7 +62,7 @@ export function ServiceState({ service: { state, target, reason } }: { service: 
 export function removeResource(sid: string, removed: () => void): void {
   const guest = findGuest(vmidOf(sid));
   const run = async () => {
-    await client(HaService).removeResource({ sid });
+    await guestClient(HaService, guest).removeResource({ sid });
     removed();
   };
   confirm({
@@ -130,23 +131,22 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
     fields: { HA_GROUP_UNKNOWN: "group" },
     submit: async ({ vmid, failback, replica, asyncState, ...values }) => {
       const settings = changes(stored, { ...values, failback: failback ? "1" : "0" });
-      const added = findGuest(Number(vmid));
       // Before HA starts the VM, which is replicated only from its next start.
       if (replica) {
-        await addJob(Number(vmid), syncJob(replica, asyncState));
+        await addJob(guest ?? { vmid: Number(vmid) }, syncJob(replica, asyncState));
         form.set("replica", "");
       }
-      const { warnings } = await client(HaService).setResource({
-        sid: resource?.sid ?? (added ? sidOf(added) : vmid),
+      const { warnings } = await guestClient(HaService, guest).setResource({
+        sid: resource?.sid ?? (guest ? sidOf(guest) : vmid),
         settings,
         add: !resource,
       });
-      if (!resource) toast(`HA now manages ${added ? titleOf(added) : vmid}.`);
+      if (!resource) toast(`HA now manages ${guest ? titleOf(guest) : vmid}.`);
       for (const warning of warnings) toast(sentence(warning), "warn");
     },
   });
   const { vmid, state, group, replica } = form.values;
-  const guest = findGuest(Number(vmid));
+  const guest: GuestResource | undefined = useSeenGuest(Number(vmid));
   const { data: jobs } = useJobs(guest);
   const effect =
     guest &&

@@ -2,13 +2,14 @@
 import { useState } from "preact/hooks";
 
 import { type Group, HaService, type Resource, type Service } from "../../gen/quorate/ha/v1/ha_pb.js";
-import { client } from "../api/client.js";
+import { guestClient } from "../api/client.js";
 import { open } from "../guests/actions/menu.js";
 import { immobile, titleOf } from "../guests/actions/rules.js";
 import { can, canGuest } from "../state/permissions.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { readOnly } from "../state/quorum.js";
 import { findGuest, onlineNodes } from "../state/resources.js";
+import { useSeenGuest } from "../state/seen-guest.js";
 import {
   Button,
   Card,
@@ -33,12 +34,12 @@ const WRAPPED_MAX = 200;
 
 function RelocateDialog({ service: { sid, node }, close }: { service: Service; close: () => void }) {
   const targets = onlineNodes.value.filter((name) => name !== node);
-  const guest = findGuest(vmidOf(sid));
+  const guest = useSeenGuest(vmidOf(sid));
   const title = guest ? titleOf(guest) : sid;
   const form = useForm({
     initial: { node: targets[0] ?? "" },
     submit: async ({ node }) => {
-      await client(HaService).command({ command: { case: "relocate", value: { sid, node } } });
+      await guestClient(HaService, guest).command({ command: { case: "relocate", value: { sid, node } } });
       toast(`HA was asked to relocate ${title} to ${node}.`);
     },
   });

@@ -1,6 +1,6 @@
 // Reading and changing replication jobs.
 import { type ReplicationJob, ReplicationJobService } from "../../gen/quorate/guest/v1/replication_pb.js";
-import { client } from "../api/client.js";
+import { guestClient, type SeenGuest } from "../api/client.js";
 import { sentence } from "../api/errors.js";
 import { type Query, toast, useQuery } from "../ui/index.js";
 
@@ -11,7 +11,7 @@ export type Settings = Record<string, string>;
 export const REFRESH = 3000;
 
 /** The client of the jobs. */
-export const jobsApi = () => client(ReplicationJobService);
+export const jobsApi = (guest?: SeenGuest) => guestClient(ReplicationJobService, guest);
 
 /** The settings of a job. The first line of a repeated key applies. */
 export const settingsOf = ({ entries }: ReplicationJob): Settings =>
@@ -25,13 +25,18 @@ function report(vmid: number, { warnings, restartNeeded }: { warnings: string[];
 }
 
 /** Creates a job with the guest's lowest free number. */
-export async function addJob(vmid: number, settings: Settings): Promise<void> {
-  report(vmid, await jobsApi().setReplicationJob({ vmid, add: true, entries: entriesOf(settings) }));
+export async function addJob(guest: SeenGuest, settings: Settings): Promise<void> {
+  const { vmid } = guest;
+  report(vmid, await jobsApi(guest).setReplicationJob({ vmid, add: true, entries: entriesOf(settings) }));
 }
 
 /** Changes a job. */
-export async function changeJob({ vmid, number }: ReplicationJob, settings: Settings): Promise<void> {
-  report(vmid, await jobsApi().setReplicationJob({ vmid, number, entries: entriesOf(settings) }));
+export async function changeJob(
+  { vmid, number }: ReplicationJob,
+  settings: Settings,
+  guest?: SeenGuest,
+): Promise<void> {
+  report(vmid, await jobsApi(guest).setReplicationJob({ vmid, number, entries: entriesOf(settings) }));
 }
 
 /** Checks whether a new job could work, and changes nothing. */

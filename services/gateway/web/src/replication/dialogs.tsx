@@ -1,8 +1,10 @@
 // Creating, editing and removing a job, and its log.
 import type { ReplicationJob } from "../../gen/quorate/guest/v1/replication_pb.js";
+import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
 import { isOn } from "../api/properties.js";
 import { canGuest } from "../state/permissions.js";
-import { findGuest, guestLabel, guests, nodes } from "../state/resources.js";
+import { guestLabel, guests, nodes } from "../state/resources.js";
+import { useSeenGuest } from "../state/seen-guest.js";
 import {
   CheckField,
   Dialog,
@@ -50,12 +52,12 @@ export function JobDialog({ job, saved, close }: Omit<Props, "job"> & { job?: Re
       const changed = Object.entries(values).filter(([key, value]) => value !== stored[key as keyof typeof stored]);
       const settings = Object.fromEntries(changed);
       if (values.mode === "sync" && asyncState !== wasAsync) settings[ASYNC_STATE] = asyncState ? "1" : "";
-      await (job ? changeJob(job, settings) : addJob(Number(vmid), { target, ...settings }));
+      await (job ? changeJob(job, settings, guest) : addJob(guest ?? { vmid: Number(vmid) }, { target, ...settings }));
       await saved();
     },
   });
   const { vmid, target, mode, asyncState } = form.values;
-  const guest = findGuest(Number(vmid));
+  const guest: GuestResource | undefined = useSeenGuest(Number(vmid));
   const candidates = guests.value.filter((guest) => canGuest(guest, "VM.Replicate"));
   const title = job ? `Edit replication job ${job.id}` : "Create a replication job";
   return (
@@ -114,10 +116,11 @@ export function JobDialog({ job, saved, close }: Omit<Props, "job"> & { job?: Re
 /** Confirms the removal of a job. One that is already being removed is ended without its cleanup. */
 export function RemoveDialog({ job, force, saved, close }: Props & { force: boolean }) {
   const { id, vmid, number, target } = job;
+  const guest = useSeenGuest(vmid);
   const form = useForm({
     initial: { keep: false },
     submit: async ({ keep }) => {
-      await jobsApi().deleteReplicationJob({ vmid, number, keep, force });
+      await jobsApi(guest).deleteReplicationJob({ vmid, number, keep, force });
       await saved();
     },
   });

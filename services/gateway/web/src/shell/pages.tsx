@@ -75,6 +75,8 @@ function GuestPage({ id }: { id: string }) {
   );
   return (
     <TabbedPage
+      // The views drop what they have loaded of an earlier guest with this VMID.
+      key={String(guest.incarnation)}
       icon={guestIcon(guest)}
       title={guestLabel(guest)}
       details={details}

@@ -1,7 +1,8 @@
 // Tasks in words.
 import { type Task, TaskState } from "../../gen/quorate/task/v1/task_pb.js";
-import { findGuest, guestLabel, type StatusText } from "../state/resources.js";
+import { guestLabel, type StatusText } from "../state/resources.js";
 import { count, percent } from "../ui/format.js";
+import { guestOfTask, type TaskObject } from "./guest.js";
 import { unreachable } from "./store.js";
 
 /** What follows `qm` or `vz` in the type of a guest's task. */
@@ -73,9 +74,10 @@ const TITLES = new Map(
 );
 
 /** What a task does, such as `Start VM 100 (web)`. */
-export function taskTitle({ type, id }: Pick<Task, "type" | "id">): string {
+export function taskTitle(task: TaskObject & Pick<Task, "type">): string {
+  const { type, id } = task;
   if (type === "vzdump" && !id) return "Backup job";
-  const guest = findGuest(Number(id));
+  const guest = guestOfTask(task);
   const verb = /^(qm|vz)/.test(type) && VERBS.get(type.slice(2));
   const title = TITLES.get(type) ?? (verb ? `${verb} ${type.startsWith("qm") ? "VM" : "container"} $` : `${type} $`);
   return title.replace("$", () => (guest ? guestLabel(guest) : id)).trim();

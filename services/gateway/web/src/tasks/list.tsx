@@ -3,8 +3,10 @@ import { useState } from "preact/hooks";
 
 import { type Task, TaskOutcome, TaskService } from "../../gen/quorate/task/v1/task_pb.js";
 import { client } from "../api/client.js";
+import { findGuest } from "../state/resources.js";
 import { Button, Card, Empty, ErrorState, Filter, Loading, list, Notice, Segmented, useQuery } from "../ui/index.js";
 import { taskStatus, taskTitle } from "./describe.js";
+import { predates } from "./guest.js";
 import { isActive, newestFirst, tasks, tasksLoaded } from "./store.js";
 import { TaskTable } from "./table.js";
 
@@ -47,7 +49,10 @@ export function TaskList({ vmid, node, type, fill }: { vmid?: number; node?: str
     words.every((word) =>
       `${taskTitle(task)} ${task.type} ${task.node} ${task.user} ${task.exitStatus}`.toLowerCase().includes(word),
     );
-  const rows = [...merged.values()].filter((task) => view?.test(task) && matches(task)).sort(newestFirst);
+  const guest = vmid ? findGuest(vmid) : undefined;
+  const rows = [...merged.values()]
+    .filter((task) => view?.test(task) && matches(task) && !(guest && predates(task, guest)))
+    .sort(newestFirst);
 
   const missing = query.data?.unreachableNodes.map((other) => other.node) ?? [];
   const isFiltered = words.length > 0 || viewName !== "all";

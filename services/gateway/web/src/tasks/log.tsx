@@ -23,14 +23,12 @@ import {
   Time,
 } from "../ui/index.js";
 import { taskProgress, taskStatus, taskTitle } from "./describe.js";
+import { parseUpid } from "./guest.js";
 import { taskError } from "./start.js";
 import { isActive } from "./store.js";
 
-/** The title of the task with a UPID, which has the form `UPID:NODE:PID:PSTART:STARTTIME:TYPE:ID:USER:`. */
-export function upidTitle(upid: string): string {
-  const [type = "Task", id = ""] = upid.split(":").slice(5);
-  return taskTitle({ type, id });
-}
+/** The title of the task with a UPID. */
+export const upidTitle = (upid: string): string => taskTitle(parseUpid(upid));
 
 /** How long a task took, or has been running. */
 export function Elapsed({ task }: { task: Task }) {

@@ -1,13 +1,13 @@
 // The page of one task.
 import { Page } from "../shell/page.js";
-import { findGuest } from "../state/resources.js";
 import { href } from "../state/router.js";
 import { Button, Copy } from "../ui/index.js";
+import { guestOfTask, parseUpid } from "./guest.js";
 import { TaskLog, upidTitle } from "./log.js";
 
 /** A task's log, with a link to its guest. */
 export function TaskPage({ upid }: { upid: string }) {
-  const guest = findGuest(Number(upid.split(":")[6]));
+  const guest = guestOfTask(parseUpid(upid));
   const actions = (
     <>
       {guest && <Button href={href.guest(guest.vmid)}>Show guest</Button>}

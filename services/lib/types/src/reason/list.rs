@@ -254,6 +254,7 @@ reasons! {
         GuestLocked = "GUEST_LOCKED": "A task is running or was interrupted; in the latter case, run `qm unlock VMID`. For the lock `rollback`, repeat the rollback instead.",
         GuestNotRecoverable = "GUEST_NOT_RECOVERABLE": "The guest of a powered-off node cannot run on this node.",
         GuestProtected = "GUEST_PROTECTED": "The guest's `protection` flag is set.",
+        GuestReplaced = "GUEST_REPLACED": "The guest that the metadata `quorate-guest` names was deleted, or another guest has its VMID.",
         GuestRunning = "GUEST_RUNNING": "The guest is running.",
         GuestStopped = "GUEST_STOPPED": "The guest is not running.",
         GuestStray = "GUEST_STRAY": "A guest has a process on a node that lacks its configuration or its lease.",

@@ -5,7 +5,7 @@ import { BackupService } from "../../../gen/quorate/guest/v1/backup_pb.js";
 import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { MigrationService } from "../../../gen/quorate/migration/v1/migration_pb.js";
 import type { GuestResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
-import { client } from "../../api/client.js";
+import { client, guestClient } from "../../api/client.js";
 import { errorText } from "../../api/errors.js";
 import { canGuest } from "../../state/permissions.js";
 import { findGuest } from "../../state/resources.js";
@@ -66,7 +66,7 @@ async function retag(guest: GuestResource, { add, remove }: BulkOptions): Promis
   const old = splitTags(entries.find(({ key }) => key === "tags")?.value ?? "");
   const value = [...new Set([...old, ...splitTags(add)])].filter((tag) => !splitTags(remove).includes(tag)).join(";");
   if (value !== old.join(";"))
-    await client(GuestService).setConfig({
+    await guestClient(GuestService, guest).setConfig({
       ...idOf(guest),
       digest,
       ...(value ? { entries: [{ key: "tags", value }] } : { delete: ["tags"] }),
@@ -77,9 +77,13 @@ function apply(kind: BulkKind, guest: GuestResource, values: BulkOptions): Promi
   const title = `${BULK[kind].label} ${titleOf(guest)}`;
   if (kind === "tag") return retag(guest, values);
   if (kind === "migrate")
-    return runTask(title, (options) => client(MigrationService).migrate(migration(guest, values.target), options));
+    return runTask(title, (options) =>
+      guestClient(MigrationService, guest).migrate(migration(guest, values.target), options),
+    );
   if (kind === "backup")
-    return runTask(title, (options) => client(BackupService).backup(backupRequest(guest.vmid, values), options));
+    return runTask(title, (options) =>
+      guestClient(BackupService, guest).backup(backupRequest(guest.vmid, values), options),
+    );
   return runTask(title, (options) => POWER[kind].call(guest, options));
 }
 
@@ -92,8 +96,9 @@ export function startBulk(kind: BulkKind, guests: GuestResource[], values: BulkO
     outcomes.set(vmid, { tone, text });
     revision.value++;
   };
-  const work = async ({ vmid }: GuestResource) => {
-    const guest = findGuest(vmid);
+  const work = async ({ vmid, incarnation }: GuestResource) => {
+    const current = findGuest(vmid);
+    const guest = current?.incarnation === incarnation ? current : undefined;
     const skipped = guest ? skipReason(kind, guest, values) : "The guest no longer exists.";
     if (!guest || skipped) return report(vmid, "off", `Skipped. ${skipped}`);
     report(vmid, "busy", "In progress");

@@ -2,7 +2,7 @@
 import { BackupService, CloneMode } from "../../../gen/quorate/guest/v1/backup_pb.js";
 import { ContainerService } from "../../../gen/quorate/guest/v1/container_pb.js";
 import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
-import { client } from "../../api/client.js";
+import { client, guestClient } from "../../api/client.js";
 import { isContainer, onlineNodes } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
 import { FieldRow, FormDialog, SelectField, TextField, useForm, useQuery } from "../../ui/index.js";
@@ -64,8 +64,8 @@ export function CloneDialog({ guest, close }: GuestDialogProps) {
         `Clone ${titleOf(guest)} to ${vmid}`,
         (options) =>
           isContainer(guest)
-            ? client(ContainerService).cloneContainer({ ...request, hostname: name }, options)
-            : client(BackupService).cloneGuest({ ...request, name }, options),
+            ? guestClient(ContainerService, guest).cloneContainer({ ...request, hostname: name }, options)
+            : guestClient(BackupService, guest).cloneGuest({ ...request, name }, options),
         { errors: GUEST_ERRORS },
       );
     },

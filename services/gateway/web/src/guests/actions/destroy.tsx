@@ -1,6 +1,6 @@
 // Deleting a guest.
 import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
-import { client } from "../../api/client.js";
+import { guestClient } from "../../api/client.js";
 import { isRunning } from "../../state/resources.js";
 import { href, navigate, route } from "../../state/router.js";
 import { startTask } from "../../tasks/start.js";
@@ -20,7 +20,9 @@ export function DestroyDialog({ guest, close }: GuestDialogProps) {
     submit: async ({ purge, unreferencedDisks }) => {
       // A guest that was started after this dialog opened is not stopped: the user was not warned of that.
       const request = { ...idOf(guest), purge, unreferencedDisks, force: isRunning(guest) };
-      await startTask(title, (options) => client(GuestService).destroy(request, options), { errors: GUEST_ERRORS });
+      await startTask(title, (options) => guestClient(GuestService, guest).destroy(request, options), {
+        errors: GUEST_ERRORS,
+      });
       if (route.value.kind === "guest" && route.value.ids[0] === String(guest.vmid)) navigate(href.cluster("guests"));
     },
   });

@@ -3,7 +3,7 @@ import type { ComponentType } from "preact";
 
 import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { type GuestResource, GuestResource_State as State } from "../../../gen/quorate/usage/v1/usage_pb.js";
-import { client } from "../../api/client.js";
+import { guestClient } from "../../api/client.js";
 import { can, canGuest } from "../../state/permissions.js";
 import { readOnly } from "../../state/quorum.js";
 import { isContainer, isRunning } from "../../state/resources.js";
@@ -66,7 +66,7 @@ function convert(guest: GuestResource): void {
     action: "Convert",
     errors: GUEST_ERRORS,
     run: () =>
-      startTask(title, (options) => client(GuestService).convertToTemplate(idOf(guest), options), {
+      startTask(title, (options) => guestClient(GuestService, guest).convertToTemplate(idOf(guest), options), {
         errors: GUEST_ERRORS,
       }),
   });
@@ -79,7 +79,7 @@ function unlock(guest: GuestResource): void {
     body: `Remove the lock "${guest.lock}" only if no task is working on the guest. Changing a guest during a task can damage its disks.`,
     action: "Unlock",
     danger: true,
-    run: () => startTask(title, (options) => client(GuestService).unlock(idOf(guest), options)),
+    run: () => startTask(title, (options) => guestClient(GuestService, guest).unlock(idOf(guest), options)),
   });
 }
 

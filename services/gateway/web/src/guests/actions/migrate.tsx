@@ -5,10 +5,18 @@ import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { MigrationService } from "../../../gen/quorate/migration/v1/migration_pb.js";
 import { PlacementService, ExplainGuestRequest_Scenario as Scenario } from "../../../gen/quorate/ha/v1/placement_pb.js";
 import type { GuestResource, NodeResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
-import { client } from "../../api/client.js";
+import { client, guestClient } from "../../api/client.js";
 import { sentence } from "../../api/errors.js";
 import { can } from "../../state/permissions.js";
-import { findGuest, inMaintenance, isContainer, isManaged, isRunning, nodes, onlineNodes } from "../../state/resources.js";
+import {
+  findGuest,
+  inMaintenance,
+  isContainer,
+  isManaged,
+  isRunning,
+  nodes,
+  onlineNodes,
+} from "../../state/resources.js";
 import { TaskLog } from "../../tasks/log.js";
 import { startTask } from "../../tasks/start.js";
 import { tasks } from "../../tasks/store.js";
@@ -80,9 +88,11 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
     submit: async ({ target, storage }) => {
       const title = `Migrate ${titleOf(guest)} to ${target}`;
       const task = await afterChecks(guest.vmid, () =>
-        startTask(title, (options) => client(MigrationService).migrate(migration(guest, target, storage), options), {
-          errors: GUEST_ERRORS,
-        }),
+        startTask(
+          title,
+          (options) => guestClient(MigrationService, guest).migrate(migration(guest, target, storage), options),
+          { errors: GUEST_ERRORS },
+        ),
       );
       if (!task.upid) return;
       setStarted(task);

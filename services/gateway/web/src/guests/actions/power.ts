@@ -3,7 +3,7 @@ import type { CallOptions } from "@connectrpc/connect";
 
 import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { type GuestResource, GuestResource_State as State } from "../../../gen/quorate/usage/v1/usage_pb.js";
-import { client } from "../../api/client.js";
+import { guestClient } from "../../api/client.js";
 import { readOnly } from "../../state/quorum.js";
 import { isManaged, isRunning } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
@@ -24,7 +24,7 @@ export interface Power {
   underHa?: string;
 }
 
-const api = () => client(GuestService);
+const api = (guest: GuestResource) => guestClient(GuestService, guest);
 const notRunning = (guest: GuestResource) => busy(guest) || (isRunning(guest) ? "" : "The guest is not running.");
 const notExecuting = (guest: GuestResource) =>
   notRunning(guest) || (guest.state === State.PAUSED ? "The guest is paused." : "");
@@ -39,13 +39,13 @@ export const POWER = {
       readOnly.value ||
       busy(guest) ||
       (guest.template ? "A template cannot be started." : isRunning(guest) ? "The guest is already running." : ""),
-    call: (guest, options) => api().start({ ...idOf(guest), handToHa: true }, options),
+    call: (guest, options) => api(guest).start({ ...idOf(guest), handToHa: true }, options),
   },
   shutdown: {
     label: "Shut down",
     icon: "power",
     obstacle: notExecuting,
-    call: (guest, options) => api().shutdown({ ...idOf(guest), handToHa: true, timeoutMs: 180_000n }, options),
+    call: (guest, options) => api(guest).shutdown({ ...idOf(guest), handToHa: true, timeoutMs: 180_000n }, options),
     warning: "The guest's operating system is asked to shut down, and has three minutes to do so.",
     underHa: STAYS_OFF,
   },
@@ -53,14 +53,14 @@ export const POWER = {
     label: "Reboot",
     icon: "restart",
     obstacle: (guest) => readOnly.value || notExecuting(guest),
-    call: (guest, options) => api().reboot({ ...idOf(guest), timeoutMs: 180_000n }, options),
+    call: (guest, options) => api(guest).reboot({ ...idOf(guest), timeoutMs: 180_000n }, options),
     warning: "The guest shuts down and starts again, which applies its pending changes.",
   },
   stop: {
     label: "Stop",
     icon: "stop",
     obstacle: notRunning,
-    call: (guest, options) => api().stop({ ...idOf(guest), handToHa: true }, options),
+    call: (guest, options) => api(guest).stop({ ...idOf(guest), handToHa: true }, options),
     warning: "The guest is powered off without a shutdown. Data that it has not written to disk is lost.",
     danger: true,
     underHa: STAYS_OFF,
@@ -69,7 +69,7 @@ export const POWER = {
     label: "Reset",
     icon: "refresh",
     obstacle: notRunning,
-    call: ({ vmid }, options) => api().reset({ vmid }, options),
+    call: (guest, options) => api(guest).reset({ vmid: guest.vmid }, options),
     warning: "The VM restarts without a shutdown. Data that it has not written to disk is lost.",
     danger: true,
   },
@@ -77,14 +77,14 @@ export const POWER = {
     label: "Pause",
     icon: "pause",
     obstacle: notExecuting,
-    call: ({ vmid }, options) => api().suspendGuest({ vmid }, options),
+    call: (guest, options) => api(guest).suspendGuest({ vmid: guest.vmid }, options),
     warning: "The VM's CPUs stop until you resume it. It keeps its memory.",
   },
   resume: {
     label: "Resume",
     icon: "play",
     obstacle: busy,
-    call: ({ vmid }, options) => api().resumeGuest({ vmid }, options),
+    call: (guest, options) => api(guest).resumeGuest({ vmid: guest.vmid }, options),
   },
 } satisfies Record<string, Power>;
 

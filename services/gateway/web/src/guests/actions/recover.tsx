@@ -1,6 +1,6 @@
 // Recovering the guest of a node that is powered off.
 import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
-import { client } from "../../api/client.js";
+import { guestClient } from "../../api/client.js";
 import { sentence } from "../../api/errors.js";
 import { onlineNodes } from "../../state/resources.js";
 import { CheckField, FormDialog, Notice, SelectField, toast, useForm } from "../../ui/index.js";
@@ -18,7 +18,7 @@ export function RecoverDialog({ guest, close }: GuestDialogProps) {
     errors: { GUEST_ELSEWHERE: "The guest is on an online node again, and needs no recovery." },
     submit: async ({ target }) => {
       const request = { ...idOf(guest), nodeIsOff: guest.node };
-      const { warnings } = await client(GuestService, target).start(request, { timeoutMs: TIMEOUT_MS });
+      const { warnings } = await guestClient(GuestService, guest, target).start(request, { timeoutMs: TIMEOUT_MS });
       toast(`Recovered ${titleOf(guest)}.`);
       for (const warning of warnings) toast(sentence(warning), "warn");
     },

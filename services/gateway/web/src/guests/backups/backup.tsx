@@ -1,6 +1,6 @@
 // Backing up one guest.
 import { BackupService } from "../../../gen/quorate/guest/v1/backup_pb.js";
-import { client } from "../../api/client.js";
+import { guestClient } from "../../api/client.js";
 import { startTask } from "../../tasks/start.js";
 import { FormDialog, useForm } from "../../ui/index.js";
 import type { GuestDialogProps } from "../actions/menu.js";
@@ -16,9 +16,11 @@ export function BackupDialog({ guest, close }: GuestDialogProps) {
     errors: GUEST_ERRORS,
     fields: { STORAGE_FULL: "storage" },
     submit: async (values) => {
-      await startTask(title, (options) => client(BackupService).backup(backupRequest(guest.vmid, values), options), {
-        errors: GUEST_ERRORS,
-      });
+      await startTask(
+        title,
+        (options) => guestClient(BackupService, guest).backup(backupRequest(guest.vmid, values), options),
+        { errors: GUEST_ERRORS },
+      );
     },
   });
   return (

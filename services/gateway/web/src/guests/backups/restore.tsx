@@ -4,9 +4,10 @@ import type { CallOptions } from "@connectrpc/connect";
 import { BackupService } from "../../../gen/quorate/guest/v1/backup_pb.js";
 import { ContainerService } from "../../../gen/quorate/guest/v1/container_pb.js";
 import type { GuestResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
-import { client } from "../../api/client.js";
+import { guestClient } from "../../api/client.js";
 import { can, canGuest, canSomewhere } from "../../state/permissions.js";
-import { findGuest, findStorage, isContainer, isManaged, isRunning, onlineNodes } from "../../state/resources.js";
+import { findStorage, isContainer, isManaged, isRunning, onlineNodes } from "../../state/resources.js";
+import { useSeenGuest } from "../../state/seen-guest.js";
 import { startTask } from "../../tasks/start.js";
 import { CheckField, FieldRow, FormDialog, Notice, SelectField, TextField, useForm } from "../../ui/index.js";
 import {
@@ -37,7 +38,7 @@ export function RestoreDialog({ node, volumeId, close }: { node: string; volumeI
   const nodes = findStorage(node, storageName)?.shared
     ? onlineNodes.value.filter((name) => findStorage(name, storageName))
     : [node];
-  const original = findGuest(Number(archived));
+  const original = useSeenGuest(Number(archived));
   const obstacle = original ? notReplaceable(original, ofContainer, nodes) : "";
   const mayCreate = canSomewhere("/vms", "VM.Allocate") || canSomewhere("/pool", "VM.Allocate");
   const storagesOf = (node: string) => writableStorages(node, ofContainer ? "rootdir" : "images");
@@ -79,8 +80,8 @@ export function RestoreDialog({ node, volumeId, close }: { node: string; volumeI
       const [request, at] = [{ ...identity, archive: volumeId, storage }, replaced?.node ?? node];
       const call = (options: CallOptions) =>
         ofContainer
-          ? client(ContainerService, at).restoreContainer(request, options)
-          : client(BackupService, at).restore(request, options);
+          ? guestClient(ContainerService, replaced, at).restoreContainer(request, options)
+          : guestClient(BackupService, replaced, at).restore(request, options);
       await startTask(`Restore ${ofContainer ? "container" : "VM"} ${request.vmid}`, call, { errors: GUEST_ERRORS });
     },
   });

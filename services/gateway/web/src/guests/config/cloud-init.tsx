@@ -1,6 +1,6 @@
 /** The Cloud-init tab of a VM. */
 import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
-import { client } from "../../api/client.js";
+import { client, guestClient } from "../../api/client.js";
 import { canGuest } from "../../state/permissions.js";
 import { type GuestProps, isRunning } from "../../state/resources.js";
 import { Button, Card, count, ErrorState, Notice, toast, useQuery } from "../../ui/index.js";
@@ -86,7 +86,7 @@ function CloudInit({ subject }: { subject: Subject }) {
     badge: changed.includes(setting.keys[0] ?? "") ? "Not on the drive yet" : "",
   });
   const regenerate = async () => {
-    await client(GuestService).updateCloudInit({ vmid });
+    await guestClient(GuestService, guest).updateCloudInit({ vmid });
     toast("The cloud-init drive is up to date. The VM reads it at its next boot.");
     await subject.reload();
   };

@@ -1,7 +1,7 @@
 /** Reading and writing a guest's configuration. */
 import { type ConfigEntry, GuestService, GuestType, VolumeDeletion } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import type { GuestResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
-import { client } from "../../api/client.js";
+import { client, guestClient } from "../../api/client.js";
 import { type ErrorTexts, reasonOf, sentence } from "../../api/errors.js";
 import { can, canGuest } from "../../state/permissions.js";
 import { readOnly } from "../../state/quorum.js";
@@ -83,7 +83,7 @@ export const save = (subject: Subject, keys: string[], make: (state: ConfigState
   guarded(subject, keys, async (state) => {
     const change = make(state);
     if (Object.keys(change).length === 0 && !more.revert) return;
-    const { warnings } = await client(GuestService).setConfig({
+    const { warnings } = await guestClient(GuestService, subject.guest).setConfig({
       vmid: subject.guest.vmid,
       type: typeOf(subject.guest),
       digest: state.digest,

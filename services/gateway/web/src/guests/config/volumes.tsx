@@ -1,7 +1,7 @@
 /** Resizing, moving and deleting the volumes of a guest. */
 import { BackupService } from "../../../gen/quorate/guest/v1/backup_pb.js";
 import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
-import { client } from "../../api/client.js";
+import { guestClient } from "../../api/client.js";
 import { guestLabel, isContainer, isRunning } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
 import {
@@ -53,7 +53,7 @@ function Resize({ subject, disk, close }: Props) {
     submit: ({ size }) =>
       guarded(subject, [disk], ({ digest }) => {
         const request = { vmid: guest.vmid, type: typeOf(guest), disk, digest };
-        return client(GuestService).resizeDisk({ ...request, size: `${Math.ceil(Number(size) * 1024)}M` });
+        return guestClient(GuestService, guest).resizeDisk({ ...request, size: `${Math.ceil(Number(size) * 1024)}M` });
       }),
   });
   const after = isContainer(guest) ? "Its file system grows with it." : "Afterwards, grow the partition inside the VM.";
@@ -86,7 +86,7 @@ function Move({ subject, disk, close }: Props) {
       guarded(subject, [disk], ({ digest }) => {
         const request = { vmid: guest.vmid, type: typeOf(guest), disk, storage, digest, delete: remove };
         return startTask(`Move ${disk} of ${guestLabel(guest)} to ${storage}`, (options) =>
-          client(BackupService).moveDisk(
+          guestClient(BackupService, guest).moveDisk(
             { ...request, format: hasFormat(storage) ? format : isContainer(guest) ? "" : "raw" },
             options,
           ),

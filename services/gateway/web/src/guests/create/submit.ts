@@ -117,7 +117,7 @@ async function create({ vmid, type, node, call }: Creation, values: Common, step
   try {
     if (!isOnNode) await setUpFromHere(type, vmid, first);
     if (target && !problem) {
-      await addJob(vmid, syncJob(target, values.asyncState));
+      await addJob({ vmid }, syncJob(target, values.asyncState));
       await setUpFromHere(type, vmid, { ...setup, entries: [], minDiskMib: {} });
     }
   } catch (error) {

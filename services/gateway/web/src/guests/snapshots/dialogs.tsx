@@ -1,6 +1,6 @@
 // Taking a snapshot, and rolling back to one.
 import { GuestService, type Snapshot } from "../../../gen/quorate/guest/v1/guest_pb.js";
-import { client } from "../../api/client.js";
+import { guestClient } from "../../api/client.js";
 import { isContainer, isManaged, isRunning } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
 import { CheckField, FormDialog, Notice, TextArea, TextField, useForm, when } from "../../ui/index.js";
@@ -25,7 +25,7 @@ export function SnapshotDialog({ guest, close }: GuestDialogProps) {
       const request = { ...idOf(guest), ...values, withMemory: hasMemory && values.withMemory };
       await startTask(
         `Take snapshot ${values.name} of ${titleOf(guest)}`,
-        (options) => client(GuestService).createSnapshot(request, options),
+        (options) => guestClient(GuestService, guest).createSnapshot(request, options),
         { errors: GUEST_ERRORS },
       );
     },
@@ -52,7 +52,8 @@ export function RollbackDialog({ guest, snapshot, close }: GuestDialogProps & { 
     submit: async ({ start }) => {
       await startTask(
         title,
-        (options) => client(GuestService).rollbackSnapshot({ ...idOf(guest), name: snapshot.name, start }, options),
+        (options) =>
+          guestClient(GuestService, guest).rollbackSnapshot({ ...idOf(guest), name: snapshot.name, start }, options),
         { errors: GUEST_ERRORS },
       );
     },

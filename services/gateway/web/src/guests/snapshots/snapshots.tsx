@@ -1,6 +1,6 @@
 // The snapshot tree of a guest.
 import { GuestService, type Snapshot } from "../../../gen/quorate/guest/v1/guest_pb.js";
-import { client } from "../../api/client.js";
+import { client, guestClient } from "../../api/client.js";
 import { canGuest } from "../../state/permissions.js";
 import { guestFile, type GuestProps, isManaged } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
@@ -39,9 +39,11 @@ export function GuestSnapshots({ guest }: GuestProps) {
   const remove = ({ name }: Snapshot) => {
     const title = `Delete snapshot ${name} of ${titleOf(guest)}`;
     const run = () =>
-      startTask(title, (options) => client(GuestService).deleteSnapshot({ ...idOf(guest), name }, options), {
-        errors: GUEST_ERRORS,
-      });
+      startTask(
+        title,
+        (options) => guestClient(GuestService, guest).deleteSnapshot({ ...idOf(guest), name }, options),
+        { errors: GUEST_ERRORS },
+      );
     confirm({
       title: `${title}?`,
       body: "The guest's current state and its other snapshots do not change.",
