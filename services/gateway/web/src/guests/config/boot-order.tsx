@@ -66,6 +66,9 @@ function BootOrderDialog({ subject, close }: { subject: Subject; close: () => vo
 export const bootOrderRow = (subject: Subject): Setting => ({
   label: "Boot order",
   keys: ["boot", "bootdisk"],
-  show: (config) => bootOrder(config).join(", then ") || "No device",
+  show: (config) =>
+    bootOrder(config)
+      .filter((key) => config.has(key))
+      .join(", then ") || "No device",
   edit: () => openDialog((close) => <BootOrderDialog subject={subject} close={close} />),
 });

@@ -2,6 +2,7 @@
 import { isOn } from "../../api/properties.js";
 import { isContainer } from "../../state/resources.js";
 import { bytes } from "../../ui/index.js";
+import { vacantBootSlot } from "./boot-slot.js";
 import { added, removal } from "./devices.js";
 import { openEditor } from "./editor.js";
 import { choices, type Input, type Values } from "./inputs.js";
@@ -214,10 +215,17 @@ export const BUS: Input = { key: "bus", label: "Bus", choices: BUSES };
 
 function attachUnused(subject: Subject, key: string) {
   const volume = volumeOf(key, subject.state.next.get(key));
+  const slot = vacantBootSlot(subject.state.next);
+  const hint = slot && `On the bus of ${slot}, it takes the place of the detached boot disk.`;
   openEditor(subject, {
     title: `Attach ${fileOf(volume)}`,
-    inputs: [BUS, ...diskInputs("scsi0", (values) => values.bus)],
-    defaults: { bus: usualBus(subject.state.next), scsi0: `${volume},discard=on` },
-    finish: (change, _, state) => added(subject, state, change.bus ?? "", change.scsi0 ?? ""),
+    inputs: [{ ...BUS, hint }, ...diskInputs("scsi0", (values) => values.bus)],
+    defaults: { bus: slot ? stem(slot) : usualBus(subject.state.next), scsi0: `${volume},discard=on` },
+    finish(change, _, state) {
+      // The name of a deleted volume is given to the next one.
+      if (state.next.get(key) !== subject.state.next.get(key))
+        throw new Error("This disk has been attached or deleted in the meantime.");
+      return added(subject, state, change.bus ?? "", change.scsi0 ?? "", vacantBootSlot(state.next));
+    },
   });
 }
