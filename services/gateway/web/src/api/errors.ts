@@ -76,6 +76,13 @@ export function isSilent(error: unknown): boolean {
   return isTransport && /fetch|network ?error|load failed|input stream|missing trailer|premature/i.test(message);
 }
 
+/** Whether a failed call may still have taken effect. */
+export const isUncertain = (error: unknown): boolean =>
+  isSilent(error) ||
+  reasonOf(error) === "OUTCOME_UNKNOWN" ||
+  [Code.Unavailable, Code.DeadlineExceeded, Code.Canceled].includes(failure(error).code) ||
+  (error instanceof ConnectError && !reasonOf(error) && [Code.Unknown, Code.Internal].includes(error.code));
+
 const OUTDATED = "The node runs an older release, which cannot do this. Upgrade it first.";
 
 const CHANGED = "Somebody else changed this in the meantime. Review the current state, then retry.";

@@ -129,7 +129,14 @@ function View({ kind, path, guest, mayEdit, nodes, nics = [] }: ViewProps) {
   return (
     <Loaded query={query}>
       {(data) => {
-        const firewall: Firewall = { ...data, kind, mayEdit, save, nics: nics.map(({ name }) => name) };
+        const firewall: Firewall = {
+          ...data,
+          kind,
+          mayEdit,
+          save,
+          read: () => readFile(path),
+          nics: nics.map(({ name }) => name),
+        };
         return (
           <div class="stack">
             <Switch

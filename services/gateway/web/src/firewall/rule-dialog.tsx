@@ -1,8 +1,10 @@
 // Adding and editing a rule.
+import { useRef } from "preact/hooks";
+
 import { Advanced, CheckField, FieldRow, FormDialog, SelectField, TextField, useForm } from "../ui/index.js";
-import { type Entry, type SectionId, SectionKind, addEntry, updateEntry } from "./file.js";
+import { type Entry, type SectionId, SectionKind, addEntry, findSection, updateEntry } from "./file.js";
 import { LOG_LEVELS } from "./parts.js";
-import { FORM_ERRORS, type Firewall } from "./store.js";
+import { FORM_ERRORS, type Firewall, ListChanged } from "./store.js";
 
 interface Props {
   firewall: Firewall;
@@ -45,11 +47,37 @@ function LineDialog({ firewall, entry, close }: Props & { entry: Entry }) {
   );
 }
 
+/**
+ * Returns the function that adds a rule to the list that the user has seen. Rules have no names and may repeat, so only
+ * the list's digest keeps a retry after a lost response from adding a second one.
+ */
+function useAddRule(firewall: Firewall, section: SectionId) {
+  const seen = useRef(findSection(firewall.file, section));
+  return async (fields: Record<string, string>, position?: number) => {
+    const add = () => firewall.save({ ...addEntry(section, fields, position), digest: seen.current?.digest ?? "" });
+    try {
+      await add();
+    } catch (error) {
+      if (!(error instanceof ListChanged)) throw error;
+      const before = seen.current?.entries.map(({ text }) => text) ?? [];
+      seen.current = findSection(await firewall.read(), section);
+      const after = seen.current?.entries.map(({ text }) => text) ?? [];
+      const times = (lines: string[], line: string) => lines.filter((other) => other === line).length;
+      const gained = after.filter((line) => times(after, line) > times(before, line));
+      if (gained.length === 0) return add();
+      throw new Error(
+        `The list has a new rule, from an earlier attempt or from somebody else: ${[...new Set(gained)].join("; ")}. Add again only if yours is missing.`,
+      );
+    }
+  };
+}
+
 function FieldsDialog({ firewall, section, entry, close }: Props) {
   const named = (kind: SectionKind) =>
     firewall.file.references.filter((one) => one.kind === kind).map(({ name }) => name);
   const groups = named(SectionKind.GROUP);
   const rule = { ...NEW_RULE, ...entry?.fields };
+  const addRule = useAddRule(firewall, section);
   const wasGroup = rule.type === "group";
   const form = useForm({
     ...FORM_ERRORS,
@@ -69,9 +97,7 @@ function FieldsDialog({ firewall, section, entry, close }: Props) {
         ...(values.type === "group" && { ...NO_MATCH, action: group }),
         enable: enable ? "1" : "0",
       };
-      return firewall.save(
-        entry ? updateEntry(entry, fields) : addEntry(section, fields, position === "first" ? 0 : undefined),
-      );
+      return entry ? firewall.save(updateEntry(entry, fields)) : addRule(fields, position === "first" ? 0 : undefined);
     },
   });
   const { type, proto } = form.values;

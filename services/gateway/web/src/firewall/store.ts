@@ -17,10 +17,19 @@ export interface Firewall {
   nics: string[];
   mayEdit: boolean;
   save: (...edits: Edit[]) => Promise<void>;
+  /** Reads the file as it is now. */
+  read: () => Promise<FirewallFile>;
+}
+
+/** The list that an edit was based on has changed. */
+export class ListChanged extends Error {
+  constructor() {
+    super("Someone else has changed this list, so nothing was saved. Start again from the current list.");
+  }
 }
 
 /** Reads a file; a missing one is empty. */
-export const readFile = (path: string, signal: AbortSignal) => client(FirewallService).getRules({ path }, { signal });
+export const readFile = (path: string, signal?: AbortSignal) => client(FirewallService).getRules({ path }, { signal });
 
 /** Applies edits, all or none. */
 export async function saveEdits(path: string, edits: Edit[], guest?: SeenGuest): Promise<void> {
@@ -28,7 +37,7 @@ export async function saveEdits(path: string, edits: Edit[], guest?: SeenGuest):
     await guestClient(FirewallService, guest).editRules({ path, edits });
   } catch (error) {
     if (reasonOf(error) !== "DIGEST_MISMATCH") throw error;
-    throw new Error("Someone else has changed this list, so nothing was saved. Start again from the current list.");
+    throw new ListChanged();
   }
 }
 

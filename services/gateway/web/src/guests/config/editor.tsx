@@ -1,5 +1,5 @@
 /** The dialog that edits a setting or adds a device. */
-import { useState } from "preact/hooks";
+import { useRef, useState } from "preact/hooks";
 
 import { errorText, type Failure } from "../../api/errors.js";
 import {
@@ -114,6 +114,8 @@ function EditDialog({ subject, editor, close }: { subject: Subject; editor: Edit
   const [initial] = useState(() => readAll(inputs, configOf(subject.state)));
   // The configuration that the user has seen; it advances when a conflict is reported.
   const [seen, setSeen] = useState(subject.state);
+  // The slots that earlier attempts were to fill. One whose response was lost may have done so.
+  const slots = useRef(new Set<string>()).current;
   const form = useForm<Values>({
     initial,
     draft: editor.draft ? `guest-${subject.guest.vmid}-${inputs[0]?.key}` : undefined,
@@ -121,13 +123,22 @@ function EditDialog({ subject, editor, close }: { subject: Subject; editor: Edit
     errors: CHANGE_ERRORS,
     fields: (failure) => culprit(inputs, failure),
     async submit(values) {
-      const keys = defaults ? [] : inputs.map((input) => input.key);
       const make = (state: ConfigState) =>
         finish({ ...defaults, ...changeOf(inputs, initial, values, configOf(state)) }, values, state);
+      if (defaults) for (const key of Object.keys(make(seen))) if (key !== "boot") slots.add(key);
+      const keys = defaults ? [...slots] : inputs.map((input) => input.key);
       try {
         await save({ ...subject, state: seen }, keys, make);
       } catch (error) {
         if (!(error instanceof Conflict)) throw error;
+        const { next } = error.state;
+        const filled = [...slots].find((key) => next.has(key) && next.get(key) !== seen.next.get(key));
+        if (filled) {
+          setSeen(error.state);
+          throw new Error(
+            `${filled} exists already, from an earlier attempt or from somebody else: ${next.get(filled)}. Add again only if you need a second one.`,
+          );
+        }
         if (keys.some((key) => /\d$/.test(key) && seen.next.has(key) && !error.state.next.has(key))) {
           throw new Error("Somebody else has removed this in the meantime.");
         }

@@ -89,7 +89,8 @@ export function addDeviceItems(subject: Subject): MenuItem[] {
     {
       label: "Serial port",
       disabled: !freeKey(state, "serial") && "A VM has at most four.",
-      run: () => save(subject, [], (latest) => added(subject, latest, "serial", "socket")),
+      run: () =>
+        save(subject, [freeKey(subject.state, "serial") ?? ""], (latest) => added(subject, latest, "serial", "socket")),
     },
     single("Audio device", "audio0", "device=ich9-intel-hda,driver=none", AUDIO),
     single("Watchdog", "watchdog", "i6300esb,action=reset", WATCHDOG),

@@ -15,7 +15,7 @@ import { MEMORY } from "../config/system.js";
 import { UploadButton } from "../config/upload.js";
 import { DOWNLOADING, type Offer, useOffers, withDownload } from "./catalog.js";
 import { Access, Extras, Identity, ImageSelect, Launch, Placement, Resources } from "./fields.js";
-import { type CreateProps, draftOf, RUNNING, useOutcome } from "./outcome.js";
+import { type CreateProps, draftOf, once, RUNNING, useOutcome } from "./outcome.js";
 import { CONTAINER, problemsOf } from "./plan.js";
 import { CREATE_ERRORS, createContainer, fieldOf } from "./submit.js";
 
@@ -29,7 +29,7 @@ export function CreateContainer(props: CreateProps) {
       ...problemsOf(values, true),
       password: values.password !== "" && values.password.length < 5 && "Use at least 5 characters.",
     }),
-    submit: (values) => finish(withDownload(values, offer).then(createContainer)),
+    submit: (values) => finish(withDownload(values, offer).then((ready) => once(ready, createContainer))),
     errors: CREATE_ERRORS,
     fields: fieldOf,
   });

@@ -78,7 +78,8 @@ export const mayUseHa = () => can("/", "Sys.Console");
 /** How long to wait for a new guest to appear in the live store. */
 const ARRIVAL_TIMEOUT = 5000;
 
-function arrival(vmid: number): Promise<void> {
+/** Waits until the live store has a guest, or for a few seconds. */
+export function arrival(vmid: number): Promise<void> {
   let unsubscribe = () => {};
   return new Promise<void>((resolve) => {
     setTimeout(resolve, ARRIVAL_TIMEOUT);
@@ -130,7 +131,7 @@ async function create({ vmid, type, node, call }: Creation, values: Common, step
 /** Creates a VM and returns its VMID. `inherited` is the configuration of a template that uses cloud-init. */
 export async function createVm(values: Vm, inherited?: Config): Promise<number> {
   const { node, pool, source } = values;
-  const vmid = Number(values.vmid) || (await nextVmid());
+  const vmid = Number(values.vmid);
   if (source !== "template") {
     const entries = entriesOf(vmConfig(values, values.ha && values.replica ? "raw" : formatOn(values.storage)));
     const call: Creation["call"] = (setup, options) =>
@@ -161,7 +162,7 @@ export async function createVm(values: Vm, inherited?: Config): Promise<number> 
 /** Creates a container and returns its VMID. */
 export async function createContainer(values: typeof CONTAINER): Promise<number> {
   const { node, pool } = values;
-  const vmid = Number(values.vmid) || (await nextVmid());
+  const vmid = Number(values.vmid);
   const request = {
     vmid,
     type: GuestType.CONTAINER,

@@ -28,7 +28,7 @@ import { CPU_TYPES, FIRMWARES, MACHINES } from "../config/system.js";
 import { UploadButton } from "../config/upload.js";
 import { DOWNLOADING, type Offer, useOffers, withDownload } from "./catalog.js";
 import { Access, AutoSelect, Extras, Identity, ImageSelect, Launch, Placement, Resources } from "./fields.js";
-import { type CreateProps, draftOf, RUNNING, useOutcome } from "./outcome.js";
+import { type CreateProps, draftOf, once, RUNNING, useOutcome } from "./outcome.js";
 import { cpuFor, presetOf, problemsOf, type Source, VM, type Vm } from "./plan.js";
 import { CREATE_ERRORS, createVm, fieldOf } from "./submit.js";
 
@@ -119,7 +119,9 @@ export function CreateVm(props: CreateProps) {
     submit: (values) => {
       const inherited = hasCloudInit ? template.data?.next : undefined;
       const cpu = cpuFor(values.cpu, offer?.image.cpu);
-      return finish(withDownload({ ...values, cpu }, offer).then((ready) => createVm(ready, inherited)));
+      return finish(
+        withDownload({ ...values, cpu }, offer).then((ready) => once(ready, (named) => createVm(named, inherited))),
+      );
     },
     errors: CREATE_ERRORS,
     fields: fieldOf,
