@@ -35,7 +35,7 @@ import {
 import { JobDialog, settingsOfJob } from "./job-dialog.js";
 import "./jobs.css";
 import { runNow } from "./run-now.js";
-import { policyOf, valuesOf } from "./settings.js";
+import { policyOf, scopeOf, valuesOf } from "./settings.js";
 
 const RUNS: Record<Run, [Tone, string]> = {
   [Run.UNSPECIFIED]: ["off", "Not run yet"],
@@ -73,16 +73,7 @@ function LastRun({ job: { guests } }: { job: BackupJob }) {
 }
 
 function scope(job: BackupJob): string {
-  const { selection, pool, vmids, node } = valuesOf(settingsOfJob(job));
-  const guests =
-    selection === "pool"
-      ? `Pool ${pool}`
-      : selection === "vmid"
-        ? "Selected"
-        : vmids.length
-          ? `All but ${vmids.length}`
-          : "All";
-  return `${guests}${node && ` on ${node}`}: ${count(job.guests.length, "guest")}`;
+  return `${scopeOf(valuesOf(settingsOfJob(job)))}: ${count(job.guests.length, "guest")}`;
 }
 
 function retention(job: BackupJob): string {

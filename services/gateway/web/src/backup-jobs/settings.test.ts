@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { type JobValues, type Settings, changedEntries, policyOf, valuesOf } from "./settings.js";
+import { type JobValues, type Settings, changedEntries, policyOf, scopeOf, valuesOf } from "./settings.js";
 
 function sent(stored: Settings, edits: Partial<JobValues>): Settings {
   return Object.fromEntries(
@@ -24,6 +24,11 @@ test("selected guests never become excluded ones, nor the reverse", () => {
     storage: "local",
   });
   assert.deepEqual(valuesOf({ all: "1", exclude: "100" }).vmids, []);
+});
+
+test("the scope counts the excluded guests", () => {
+  assert.equal(scopeOf(valuesOf({ all: "1", exclude: "100,101" })), "All but 2");
+  assert.equal(scopeOf(valuesOf({ all: "1", node: "hp1" })), "All on hp1");
 });
 
 test("the older retention keys are read, and removed with a new policy", () => {

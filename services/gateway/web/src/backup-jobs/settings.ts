@@ -77,6 +77,13 @@ export function valuesOf(settings: Settings): JobValues {
   };
 }
 
+/** The guests that a job selects, in words. */
+export function scopeOf({ selection, pool, excluded, node }: JobValues): string {
+  const all = excluded.length ? `All but ${excluded.length}` : "All";
+  const guests = selection === "pool" ? `Pool ${pool}` : selection === "vmid" ? "Selected" : all;
+  return node ? `${guests} on ${node}` : guests;
+}
+
 /** The value of `prune-backups`; empty for the storage's policy. */
 export function policyOf(values: JobValues): string {
   if (values.retention !== "counts") return values.retention === "all" ? "keep-all=1" : "";
