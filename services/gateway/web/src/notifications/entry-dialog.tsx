@@ -3,7 +3,7 @@ import { type NotificationEntry, NotificationService } from "../../gen/quorate/c
 import { client } from "../api/client.js";
 import { CheckField, FieldRow, FormDialog, Notice, TextField, useForm } from "../ui/index.js";
 import { FIELDS, TARGET_KINDS } from "./fields.js";
-import { areHeaders, changedSettings, valuesOf } from "./settings.js";
+import { areHeaders, changedSettings, defaultsOf, valuesOf } from "./settings.js";
 
 /** The text for a change that is based on an outdated list. */
 export const STALE = {
@@ -21,7 +21,7 @@ interface Props {
 
 /** Edits `entry`, or adds one. It keeps no draft, since a URL or header can hold a credential. */
 export function EntryDialog({ kind, entry, digest, targets, changed, close }: Props) {
-  const stored = entry?.settings ?? (kind === "webhook" ? { method: { values: ["post"] } } : {});
+  const stored = entry?.settings ?? defaultsOf(kind);
   const form = useForm({
     initial: valuesOf(entry?.name ?? "", stored),
     validate: ({ header, secret }) => ({

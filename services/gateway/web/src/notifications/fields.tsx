@@ -166,7 +166,10 @@ const Matcher = ({ form, entry, targets }: Props) => (
       options={[...new Set([...targets, ...(entry?.settings.target?.values ?? [])])]}
     />
     <FieldGroup title="Conditions">
-      <p class="muted">Each line is one condition. Without conditions, every notification matches.</p>
+      <p class="muted">
+        The severities, and each line of the other fields, are one condition. Without conditions, every notification
+        matches.
+      </p>
       <FieldRow>
         <TextArea
           form={form}

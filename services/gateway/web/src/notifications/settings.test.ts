@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { areHeaders, changedSettings, type Values, valuesOf } from "./settings.js";
+import { areHeaders, changedSettings, defaultsOf, type Values, valuesOf } from "./settings.js";
 
 function sent(lists: Record<string, string[]>, edits: Partial<Values>) {
   const stored = Object.fromEntries(Object.entries(lists).map(([key, values]) => [key, { values }]));
@@ -19,6 +19,19 @@ test("an edit sends only what changed", () => {
   };
   assert.deepEqual(sent(stored, { author: " ", enabled: false }), { author: [], disable: ["1"] });
   assert.deepEqual(sent(stored, { mailto: " c@x;d@x, " }), { mailto: ["c@x", "d@x"] });
+});
+
+test("severities are one condition however they are typed", () => {
+  const merged = { "match-severity": ["warning,error"] };
+  assert.deepEqual(sent({}, { "match-severity": "warning\n error" }), merged);
+  assert.deepEqual(sent({ "match-severity": ["warning", "error"] }, { "match-severity": "warning,error" }), merged);
+  assert.deepEqual(sent({ "match-severity": ["warning", "error"] }, {}), {});
+});
+
+test("a webhook with only a URL sends the notification", () => {
+  const { body, header } = valuesOf("", changedSettings({}, valuesOf("", defaultsOf("webhook"))));
+  assert.deepEqual(Object.keys(JSON.parse(body.replace(/{{ json \w+ }}/g, '""'))), ["title", "message", "severity"]);
+  assert.equal(header, "Content-Type: application/json");
 });
 
 test("a secret is kept, replaced or removed", () => {

@@ -45,6 +45,14 @@ function decode(text = ""): string {
 export const areHeaders = (text: string): boolean =>
   split(text, "\n").every((line) => /^[^\s:,=]+\s*:\s*\S/.test(line));
 
+/** The settings with which the form of a new entry starts. */
+export function defaultsOf(kind: string): Settings {
+  if (kind !== "webhook") return {};
+  const body = '{"title": {{ json title }}, "message": {{ json message }}, "severity": {{ json severity }} }';
+  const header = printPair({ name: "Content-Type", value: "application/json" });
+  return { method: { values: ["post"] }, header: { values: [header] }, body: { values: [encode(body)] } };
+}
+
 /** The fields of an entry. */
 export function valuesOf(name: string, settings: Settings): Values {
   const all = (key: string) => settings[key]?.values ?? [];
@@ -77,6 +85,8 @@ function listsOf(values: Values): Record<string, string[]> {
       ...WORDS.map((key) => [key, split(values[key], /[\s,;]/)]),
       ...LINES.map((key) => [key, split(values[key], "\n")]),
     ]),
+    // A notification has one severity, so separate conditions could never all hold.
+    "match-severity": one(split(values["match-severity"], /[\s,;]/).join(",")),
     password: one(values.password),
     token: one(values.token.trim()),
     header: split(values.header, "\n").map((line) => {
@@ -95,6 +105,10 @@ function listsOf(values: Values): Record<string, string[]> {
 export function changedSettings(stored: Settings, values: Values): Settings {
   const before = listsOf(valuesOf("", stored));
   const changed = Object.entries(listsOf(values)).filter(([key, list]) => list.join("\n") !== before[key]?.join("\n"));
+  // Stored lines are merged when the field is edited, even if it names the same severities.
+  const severities = values["match-severity"];
+  if (severities !== valuesOf("", stored)["match-severity"] && (stored["match-severity"]?.values.length ?? 0) > 1)
+    changed.push(["match-severity", listsOf(values)["match-severity"] ?? []]);
   if (stored.username && !values.username.trim() && !values.password) changed.push(["password", []]);
   return Object.fromEntries(changed.map(([key, list]) => [key, { values: list }]));
 }
