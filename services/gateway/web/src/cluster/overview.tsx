@@ -2,10 +2,10 @@
 import "./cluster.css";
 
 import { GuestResource_State as GuestState } from "../../gen/quorate/usage/v1/usage_pb.js";
-import { CapacityWarning } from "../placement/capacity.js";
+import { CapacityWarning, useCapacity } from "../placement/capacity.js";
 import { can } from "../state/permissions.js";
 import { votes } from "../state/quorum.js";
-import { guests, isContainer, isRunning, nodes, storages } from "../state/resources.js";
+import { guests, isContainer, isManaged, isRunning, nodes, storages } from "../state/resources.js";
 import { href } from "../state/router.js";
 import { session } from "../state/session.js";
 import { distinctStorages } from "../storage/space.js";
@@ -51,8 +51,15 @@ function GuestCounts() {
   const running = real.filter(isRunning).length;
   const unknown = real.filter(({ state }) => state === GuestState.UNSPECIFIED).length;
   const containers = real.filter(isContainer).length;
-  const managed = real.filter(({ haState }) => haState);
+  const managed = real.filter(isManaged);
+  const ignored = real.filter(({ haState }) => haState === "ignored").length;
+  const isShort = useCapacity(10_000).data?.sufficient === false;
   const troubled = managed.filter(({ haState }) => ["error", "fence", "recovery"].includes(haState)).length;
+  const remarks = [
+    troubled > 0 && `${troubled} failed or recovering`,
+    isShort && "not all can be recovered",
+    ignored > 0 && `${ignored} more ignored`,
+  ];
   const all = href.cluster("guests");
   return (
     <div class="stats">
@@ -67,8 +74,8 @@ function GuestCounts() {
       <Stat
         label="Under HA"
         value={managed.length}
-        hint={troubled ? `${troubled} failed or recovering` : "protected from node failure"}
-        tone={troubled ? "bad" : undefined}
+        hint={remarks.filter(Boolean).join(", ") || "managed by HA"}
+        tone={troubled ? "bad" : isShort ? "warn" : undefined}
         href={can("/", "Sys.Audit") ? href.cluster("ha") : all}
       />
       <Stat label="Templates" value={guests.value.length - real.length} hint="ready to clone" href={all} />

@@ -26,7 +26,7 @@ async function coverage(path: string, sid: string, signal: AbortSignal): Promise
 function Started({ guest }: GuestProps) {
   const path = `nodes/${guest.node}/lrm_status`;
   const sid = sidOf(guest);
-  // Every renewal rewrites the file, so it is watched only until it lists the guest.
+  // Every renewal rewrites the file, so it is watched only until it lists the guest, and polled afterwards.
   const [isProtected, setProtected] = useState(false);
   const { data, error } = useQuery(
     async (signal) => {
@@ -35,7 +35,7 @@ function Started({ guest }: GuestProps) {
       return found;
     },
     [path, sid],
-    { watch: isProtected ? undefined : path },
+    isProtected ? { every: 5000 } : { watch: path },
   );
   if (data === "exempt") return <Badge tone="warn">HA: started, no failover</Badge>;
   if (data === "none") return <Badge tone="warn">HA: not protected yet</Badge>;

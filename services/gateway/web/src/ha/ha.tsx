@@ -8,7 +8,7 @@ import {
 } from "../../gen/quorate/ha/v1/ha_pb.js";
 import { client } from "../api/client.js";
 import { sentence } from "../api/errors.js";
-import { CapacityWarning } from "../placement/capacity.js";
+import { CapacityWarning, useCapacity } from "../placement/capacity.js";
 import { can } from "../state/permissions.js";
 import {
   Badge,
@@ -30,7 +30,7 @@ import { Groups } from "./groups.js";
 import "./ha.css";
 import { Resources } from "./resources.js";
 import { Rules } from "./rules.js";
-import { describeState } from "./settings.js";
+import { describeState, exposure } from "./settings.js";
 
 function Agents({ status: { nodes, services, master } }: { status: GetStatusResponse }) {
   const columns: Column<Node>[] = [
@@ -67,8 +67,10 @@ function Agents({ status: { nodes, services, master } }: { status: GetStatusResp
 
 function Summary({ status: { master, masterActive, services, takeover } }: { status: GetStatusResponse }) {
   const troubled = services.filter(
-    ({ state, reason }) => reason || ["warn", "bad"].includes(describeState(state)[0]),
+    (service) => service.reason || exposure(service) || ["warn", "bad"].includes(describeState(service.state)[0]),
   ).length;
+  const capacity = useCapacity(10_000).data;
+  const stranded = capacity?.nodes.reduce((sum, { unplacedGuests }) => sum + unplacedGuests, 0) ?? 0;
   return (
     <div class="stats">
       <Stat
@@ -86,8 +88,9 @@ function Summary({ status: { master, masterActive, services, takeover } }: { sta
         label="Need attention"
         value={String(troubled)}
         tone={troubled ? "warn" : undefined}
-        hint="Waiting, recovering or failed"
+        hint="Unprotected, waiting or failed"
       />
+      {stranded > 0 && <Stat label="Not recoverable" value={String(stranded)} tone="warn" hint="If their node fails" />}
       {takeover && (
         <Stat label="Failover" value={duration(span(takeover))} hint="From a node failure to the recovery" />
       )}

@@ -34,7 +34,7 @@ import {
   useForm,
   useQuery,
 } from "../ui/index.js";
-import { changes, describeState, setting, sidOf, vmidOf } from "./settings.js";
+import { changes, describeState, exposure, setting, sidOf, vmidOf } from "./settings.js";
 
 const WANTED = [
   { value: "started", label: "Started: keep it running" },
@@ -45,7 +45,9 @@ const WANTED = [
 const DEFAULTS = { state: "started", group: "", max_restart: "1", max_relocate: "1", failback: "1", comment: "" };
 
 /** The state of a resource, and why it is not where it should be. */
-export function ServiceState({ service: { state, target, reason } }: { service: Service }) {
+export function ServiceState({ service }: { service: Service }) {
+  const { state, target } = service;
+  const reason = service.reason || exposure(service);
   const [tone, text] = describeState(state);
   return (
     <>

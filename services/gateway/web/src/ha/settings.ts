@@ -1,5 +1,5 @@
 // Settings and states of HA resources, groups and rules.
-import type { Setting } from "../../gen/quorate/ha/v1/ha_pb.js";
+import type { Service, Setting } from "../../gen/quorate/ha/v1/ha_pb.js";
 import type { Tone } from "../ui/index.js";
 
 /** The value of a setting; "" if it is not set. */
@@ -51,6 +51,16 @@ const STATES: Record<string, [Tone, string]> = {
   "old timestamp - dead?": ["bad", "Not responding"],
   fenced: ["bad", "Fenced"],
 };
+
+/** Why HA would not recover a resource that it runs; "" if the manager knows of no obstacle. */
+export function exposure({
+  fencing,
+  fencingCause,
+  unprotectedReason,
+}: Pick<Service, "fencing" | "fencingCause" | "unprotectedReason">): string {
+  if (unprotectedReason) return `No failover: ${unprotectedReason}`;
+  return fencing === "exempt" ? `No automatic failover: ${fencingCause}` : "";
+}
 
 /** The tone and the text of a resource's or an agent's state. */
 export const describeState = (state: string): [Tone, string] => STATES[state] ?? ["warn", state];

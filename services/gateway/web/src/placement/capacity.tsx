@@ -24,7 +24,8 @@ import {
 } from "../ui/index.js";
 import { maySeePlans, PlanTable } from "./plan.js";
 
-const useCapacity = (every: number) =>
+/** The summary of the failover capacity, for a user who may see it. */
+export const useCapacity = (every: number) =>
   useQuery((signal) => client(PlacementService).getCapacity({ summaryOnly: true }, { signal }), [onlineNodes.value], {
     every,
     watch: ["ha/resources.cfg", "ha/rules.cfg", "datacenter.cfg"],

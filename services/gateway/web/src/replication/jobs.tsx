@@ -2,11 +2,13 @@
 import { type ReplicationJob, ReplicationState as State } from "../../gen/quorate/guest/v1/replication_pb.js";
 import { canGuest, canSomewhere } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
+import { findGuest } from "../state/resources.js";
 import { startTask } from "../tasks/start.js";
 import {
   Button,
   Card,
   type Column,
+  confirm,
   Empty,
   GuestLink,
   Loaded,
@@ -60,6 +62,16 @@ function menu(job: ReplicationJob, saved: () => Promise<void>): MenuItem[] {
   const isRemoving = job.state === State.REMOVING;
   const frozen = readOnly.value || (vmid === 0 && "Its ID is invalid. Correct replication.cfg.");
   const unchangeable = frozen || (isRemoving && "The job is being removed.");
+  const disable = () => {
+    const guest = findGuest(vmid);
+    confirm({
+      title: `Disable replication job ${id}?`,
+      body: `The replica on ${job.target} gets no more writes, so it does not protect the guest's current data.`,
+      action: "Disable",
+      danger: true,
+      run: () => changeJob(job, { disable: "1" }, guest).then(saved),
+    });
+  };
   const idle = unchangeable || log.disabled || (!enabled && "The job is disabled.");
   return [
     {
@@ -89,7 +101,7 @@ function menu(job: ReplicationJob, saved: () => Promise<void>): MenuItem[] {
       label: enabled ? "Disable" : "Enable",
       icon: enabled ? "pause" : "play",
       disabled: unchangeable,
-      run: () => changeJob(job, { disable: enabled ? "1" : "" }).then(saved),
+      run: () => (enabled ? disable() : changeJob(job, { disable: "" }).then(saved)),
     },
     "-",
     {

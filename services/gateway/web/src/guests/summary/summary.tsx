@@ -4,6 +4,7 @@ import { GuestResource_State } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../../api/client.js";
 import { sentence } from "../../api/errors.js";
 import { GuestCharts } from "../../charts/history.js";
+import { HaTrouble } from "../../ha/trouble.js";
 import { ReplicationCard } from "../../replication/card.js";
 import { can } from "../../state/permissions.js";
 import { findPool, type GuestProps, guestStatus, isContainer, isManaged, isRunning } from "../../state/resources.js";
@@ -143,11 +144,12 @@ export function GuestSummary({ guest }: GuestProps) {
       {isUnknown ? (
         <Notice tone="warn" title={`Node ${guest.node} does not report.`}>
           The state of this guest is unknown.
-          {isManaged(guest) && " If the node stays down, HA recovers the guest on another one."}
+          {isManaged(guest) && " If the node stays down, HA looks for another one that can run the guest."}
         </Notice>
       ) : (
         config.error !== undefined && <ErrorState error={config.error} retry={config.reload} />
       )}
+      {["error", "fence", "recovery"].includes(guest.haState) && <HaTrouble guest={guest} />}
       {!isUnknown && !isRunning(guest) && !guest.template && <Failure guest={guest} />}
       {subject && (
         <PendingNotice subject={subject}>
