@@ -81,6 +81,13 @@ function TokenDialog({ token, owners = [], close }: { token?: Token; owners?: st
   };
   const form = useForm({
     initial,
+    validate: ({ expires }) => ({
+      expires:
+        !token &&
+        expires !== "" &&
+        hasExpired(expiryOf(expires, "")) &&
+        "Choose a later day: the token expires when that day begins.",
+    }),
     fields: { ACCESS_ENTRY_EXISTS: "name" },
     async submit({ user, name, expires, ...rest }) {
       const settings = {
