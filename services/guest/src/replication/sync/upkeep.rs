@@ -265,7 +265,8 @@ async fn follow(guests: &Guests, driver: &Driver, job: &Job, record: &Record) ->
         if record.state != State::Current {
             return Ok(());
         }
-        let request = deadline(api::InspectReplicaRequest { vmid: vmid.get() }, CALL_TIMEOUT);
+        let request =
+            deadline(api::InspectReplicaRequest { vmid: vmid.get(), check_start: false }, CALL_TIMEOUT);
         let found = client(guests, &record.replica)?.inspect_replica(request).await;
         let found = found.map_err(|status| peer_error(vmid, &record.replica, status))?.into_inner();
         names.retain(|name| found.volumes.iter().any(|volume| !volume.snapshots.contains(name)));

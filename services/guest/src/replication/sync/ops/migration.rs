@@ -112,7 +112,7 @@ pub(super) async fn inspect(
     vmid: Vmid,
     record: &Record,
 ) -> Result<Option<Vec<ReplicaVolume>>, Error> {
-    let request = deadline(InspectReplicaRequest { vmid: vmid.get() }, DEADLINE);
+    let request = deadline(InspectReplicaRequest { vmid: vmid.get(), check_start: false }, DEADLINE);
     let found = sync::client(guests, &record.replica)?.inspect_replica(request).await;
     let found = found.map_err(|status| sync::peer_error(vmid, &record.replica, status))?.into_inner();
     Ok((found.generation == Some(record.generation) && found.problem.is_empty()).then_some(found.volumes))
