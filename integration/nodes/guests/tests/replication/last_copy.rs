@@ -36,9 +36,23 @@ async fn ha_recovers_a_guest_whose_node_does_not_return_after_a_power_failure(la
     for node in [primary, replica, third] {
         node.kill(None).await.expect("it is killed");
     }
+    // The replica's disk is mounted late.
+    let images = replica.root().as_path().join("var/lib/vz/images");
+    let (mounted, unmounted) = (images.join(vmid), images.with_file_name("unmounted"));
+    fs::rename(&mounted, &unmounted).expect("our directory");
     for node in [replica, third] {
         node.start().await.expect("it boots");
     }
+    lab.settled(&[replica, third]).await;
+    wait::until("the replica's node has examined its copy", async || {
+        let log = replica.root().as_path().join("var/log/quorate/guestd.log");
+        fs::read_to_string(log)
+            .is_ok_and(|log| log.contains("a volume is missing"))
+            .then_some(())
+            .ok_or("not yet")
+    })
+    .await;
+    fs::rename(&unmounted, &mounted).expect("our directory");
     service_shows(third, "it runs on its replica", |it| {
         it["node"] == replica.name() && it["state"] == "started"
     })

@@ -99,9 +99,17 @@ pub fn supervise(view: &View<'_>) -> Option<Step> {
     if view.export.is_some_and(|export| !may_export(view) || !is_intact(view, export)) {
         return Some(Step::End);
     }
-    let is_trusted = record.replica == view.node && record.state == State::Current;
-    let is_replaced = || !matches!(view.copy.check_exact(record.generation), Ok(()) | Err(Mismatch::Offline));
-    (is_trusted && is_replaced()).then(|| Step::Commit(record.stale(Cause::CopyReplaced, view.unix_time)))
+    if record.replica != view.node || record.state != State::Current {
+        return None;
+    }
+    let cause = match view.copy.check_exact(record.generation).err()? {
+        // A start checks the copy again, so it can stay current until its volumes return.
+        Mismatch::Offline | Mismatch::Missing => return None,
+        // It may be intact, so an operator can still promote it.
+        Mismatch::Unstamped => Cause::Outdated,
+        Mismatch::Replaced | Mismatch::Reverted | Mismatch::Newer => Cause::CopyReplaced,
+    };
+    Some(Step::Commit(record.stale(cause, view.unix_time)))
 }
 
 /// Plans a request from the authenticated node `caller`. `new_id` is a random number, used if an export starts.
@@ -220,10 +228,21 @@ mod tests {
     }
 
     #[test]
-    fn an_offline_storage_does_not_make_the_replica_stale() {
+    fn an_offline_storage_or_a_missing_volume_does_not_make_the_replica_stale() {
         let mut state = fixture();
-        state.1.volumes = None;
-        assert_eq!(supervise(&View { export: None, ..view(&state) }), None);
+        for volumes in [None, Some(VolumeIdentity::new())] {
+            state.1.volumes = volumes;
+            assert_eq!(supervise(&View { export: None, ..view(&state) }), None);
+        }
+    }
+
+    #[test]
+    fn a_copy_without_a_stamp_is_not_trusted_but_an_operator_can_promote_it() {
+        let mut state = fixture();
+        state.1.stamp = None;
+        let Some(Step::Commit(next)) = supervise(&view(&state)) else { panic!("it stays current") };
+        assert_eq!(next.state, State::Stale);
+        assert!(crate::promotion::force(&next, 9).is_ok());
     }
 
     #[test]

@@ -33,9 +33,17 @@ pub enum Mismatch {
     /// The volumes cannot be examined, which proves nothing about their contents.
     #[error("a storage is offline; bring it online")]
     Offline,
-    /// There is no stamp for these volumes.
+    /// A volume of the stamp is absent. It may return unchanged, as when its file system is mounted late.
     #[error(
-        "its volumes were recreated, or its stamp is lost; delete the replication job with --keep, then restore the guest from a backup"
+        "a volume is missing; mount its storage, or restore the guest from a backup if the volume is lost"
+    )]
+    Missing,
+    /// There is no stamp, so the volumes may or may not be that copy.
+    #[error("its stamp is lost; check both copies, then run 'pvesr delete --force' to start from this one")]
+    Unstamped,
+    /// The stamp is for other volumes.
+    #[error(
+        "its volumes were recreated; delete the replication job with --keep, then restore the guest from a backup"
     )]
     Replaced,
     /// The stamp is too old.
@@ -73,8 +81,13 @@ impl LocalCopy {
     /// If it does not.
     pub fn check(&self, min: u64, max: u64) -> Result<u64, Mismatch> {
         let volumes = self.volumes.as_ref().ok_or(Mismatch::Offline)?;
-        let stamp =
-            self.stamp.as_ref().filter(|stamp| stamp.volumes == *volumes).ok_or(Mismatch::Replaced)?;
+        let stamp = self.stamp.as_ref().ok_or(Mismatch::Unstamped)?;
+        if volumes.iter().any(|(id, identity)| stamp.volumes.get(id) != Some(identity)) {
+            return Err(Mismatch::Replaced);
+        }
+        if volumes.len() < stamp.volumes.len() {
+            return Err(Mismatch::Missing);
+        }
         match stamp.generation {
             generation if generation < min => Err(Mismatch::Reverted),
             generation if generation > max => Err(Mismatch::Newer),
@@ -118,7 +131,8 @@ mod tests {
         assert_eq!(copy.check_exact(4), Err(Mismatch::Newer));
         for (changed, expected) in [
             (LocalCopy { volumes: Some(volumes("b")), ..copy.clone() }, Mismatch::Replaced),
-            (LocalCopy { stamp: None, ..copy.clone() }, Mismatch::Replaced),
+            (LocalCopy { stamp: None, ..copy.clone() }, Mismatch::Unstamped),
+            (LocalCopy { volumes: Some(VolumeIdentity::new()), ..copy.clone() }, Mismatch::Missing),
             (LocalCopy { volumes: None, ..copy.clone() }, Mismatch::Offline),
         ] {
             assert_eq!(changed.check_exact(5), Err(expected));

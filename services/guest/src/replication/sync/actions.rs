@@ -11,9 +11,9 @@ use quorate_client::{Priority, Transaction};
 use quorate_daemon::{client::deadline, clock::now, telemetry::chain};
 use quorate_formats::{guest::start_timeout, paths, replication::Mode};
 use quorate_proto::guest::v1::{StartRequest, guest_service_client::GuestServiceClient};
-use quorate_types::{GuestKind, Vmid};
+use quorate_types::{GuestKind, Reason, Vmid};
 use replication_core::{
-    Cause, Record, Stamp, State,
+    Cause, Mismatch, Record, Stamp, State,
     primary::{Action, Intent, Outcome},
     replica::Request,
 };
@@ -21,7 +21,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::{
-    check_no_override, commit, failed, local, resync,
+    check_no_override, commit, failed, inspect_peer, local, resync,
     round::{Machine, Step},
     state_disks::{self, Unsent},
     volumes,
@@ -29,7 +29,7 @@ use super::{
 use crate::{
     error::Error,
     registry::{Guests, config::check_lock, lease},
-    replication::{peer, store},
+    replication::{peer, rejected, store},
 };
 
 /// How long a killed QEMU may take to exit.
@@ -129,6 +129,9 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
     // Only this node can finish or undo the operation that has locked it.
     check_lock(vmid, &loaded.config, false)?;
     let selection = store::selection(guests, vmid, &loaded.config).await?;
+    if step.vm.is_none() && next.state == State::Current {
+        check_other_copy(step, next).await?;
+    }
     // Its start there would have to give up this copy, and here it may not give up the replica.
     let is_overridden = step.vm.is_some() && store::can_minority_commit(guests).await?;
     // A running VM is not killed for a node that could not start it: it only pauses until its own disk works again.
@@ -163,6 +166,19 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
         tokio::spawn(start_elsewhere(guests.shared(), vm.clone(), target.clone(), limit));
     }
     Ok(())
+}
+
+/// Fails unless the new primary has a valid copy. Otherwise the guest waits here, where its volumes may yet appear.
+async fn check_other_copy(step: &Step<'_>, next: &Record) -> Result<(), Error> {
+    let (guests, vmid, target) = (step.guests, step.vmid(), &next.primary);
+    let found = inspect_peer(guests, vmid, target, false).await;
+    if found.is_ok_and(|found| found.generation == Some(next.generation)) {
+        return Ok(());
+    }
+    let mismatch = local::mismatch(guests, vmid, &step.stored()?.value).await?.unwrap_or(Mismatch::Missing);
+    let error = replication_core::Error::InvalidCopy { node: guests.node.clone(), mismatch };
+    let cause = format!("node '{target}' does not confirm that it has a valid copy, and {error}");
+    Err(rejected(vmid, Reason::ReplicaCopyInvalid, cause))
 }
 
 async fn start_elsewhere(guests: Arc<Guests>, vm: Arc<Vm>, node: String, limit: Duration) {

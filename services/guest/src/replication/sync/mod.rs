@@ -38,9 +38,11 @@ mod volumes;
 use std::{fmt::Display, time::Duration};
 
 use quorate_client::Transaction;
-use quorate_daemon::client::DaemonChannel;
+use quorate_daemon::client::{DaemonChannel, deadline};
 use quorate_formats::replication::Mode;
-use quorate_proto::guest::v1::sync_replica_service_client::SyncReplicaServiceClient;
+use quorate_proto::guest::v1::{
+    InspectReplicaRequest, InspectReplicaResponse, sync_replica_service_client::SyncReplicaServiceClient,
+};
 use quorate_types::{Reason, Vmid};
 use replication_core::Record;
 use tonic::{Code, Status};
@@ -64,6 +66,18 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A client of the node with the other copy.
 pub(crate) fn client(guests: &Guests, node: &str) -> Result<SyncReplicaServiceClient<DaemonChannel>, Error> {
     Ok(SyncReplicaServiceClient::new(peer::channel(guests, node)?))
+}
+
+/// Asks that node about its copy, and with `check_start` whether it could start the VM.
+async fn inspect_peer(
+    guests: &Guests,
+    vmid: Vmid,
+    node: &str,
+    check_start: bool,
+) -> Result<InspectReplicaResponse, Error> {
+    let request = deadline(InspectReplicaRequest { vmid: vmid.get(), check_start }, CALL_TIMEOUT);
+    let found = client(guests, node)?.inspect_replica(request).await;
+    Ok(found.map_err(|status| peer_error(vmid, node, status))?.into_inner())
 }
 
 /// The failure of a call to that node.

@@ -16,7 +16,7 @@ use quorate_formats::guest::{VolumeId, drive::Slot};
 use quorate_proto::guest::v1 as api;
 use quorate_types::{Reason, Vmid};
 use replication_core::{
-    Cause, Error as Refusal, LocalCopy, Record,
+    Cause, Error as Refusal, LocalCopy, Mismatch, Record, State,
     replica::{self as core, ExportId, Request, Step, View},
 };
 use tokio::sync::MutexGuard;
@@ -223,12 +223,19 @@ pub(super) async fn supervise(guests: &Guests, driver: &Driver) -> Result<(), Er
         match core::supervise(&facts.view(guests, &record)) {
             Some(Step::Commit(next)) => {
                 commit(guests, vmid, version, &next).await?;
-                let message =
-                    format!("its replica on node '{}' was replaced, and will be rebuilt", guests.node);
+                let cause = if next.is_partial { "was replaced" } else { "has no valid stamp" };
+                let message = format!("its replica on node '{}' {cause}, and will be rebuilt", guests.node);
                 driver.announce(guests, Priority::Warning, &message);
             }
             Some(_) => end(vmid, &mut export).await?,
-            None => break,
+            None => {
+                let is_missing = facts.copy.check(0, u64::MAX) == Err(Mismatch::Missing);
+                if is_missing && record.state == State::Current {
+                    let (node, mismatch) = (guests.node.clone(), Mismatch::Missing);
+                    driver.announce_failure(guests, &refused(vmid, &Refusal::InvalidCopy { node, mismatch }));
+                }
+                break;
+            }
         }
     }
     Ok(())

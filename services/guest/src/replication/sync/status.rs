@@ -60,16 +60,25 @@ impl Driver {
     }
 
     pub(super) fn note_failure(&self, error: &Error) {
-        let text = chain(error);
-        let cause = text.strip_prefix(&format!("guest {}: ", self.vmid)).unwrap_or(&text).to_owned();
-        let is_new = {
-            let mut status = self.status.lock();
-            status.failures = status.failures.saturating_add(1);
-            std::mem::replace(&mut status.error, cause.clone()) != cause
-        };
-        if is_new {
+        if let Some(cause) = self.count_failure(error) {
             self.log(cause);
         }
+    }
+
+    /// Like [`Self::note_failure`], and also writes to the cluster log.
+    pub(super) fn announce_failure(&self, guests: &Guests, error: &Error) {
+        if let Some(cause) = self.count_failure(error) {
+            self.announce(guests, Priority::Warning, &cause);
+        }
+    }
+
+    /// Returns the cause, unless the last failure had the same.
+    fn count_failure(&self, error: &Error) -> Option<String> {
+        let text = chain(error);
+        let cause = text.strip_prefix(&format!("guest {}: ", self.vmid)).unwrap_or(&text).to_owned();
+        let mut status = self.status.lock();
+        status.failures = status.failures.saturating_add(1);
+        (std::mem::replace(&mut status.error, cause.clone()) != cause).then_some(cause)
     }
 
     /// A current replica has no failures.

@@ -14,7 +14,7 @@ use quorate_types::{Reason, Vmid};
 use replication_core::{Cause, Record, State};
 
 use super::{
-    CALL_TIMEOUT, client, commit, control, destroyed, driver::Driver, local, peer_error, replica, round,
+    client, commit, control, destroyed, driver::Driver, inspect_peer, local, peer_error, replica, round,
     volumes,
 };
 use crate::{
@@ -265,10 +265,7 @@ async fn follow(guests: &Guests, driver: &Driver, job: &Job, record: &Record) ->
         if record.state != State::Current {
             return Ok(());
         }
-        let request =
-            deadline(api::InspectReplicaRequest { vmid: vmid.get(), check_start: false }, CALL_TIMEOUT);
-        let found = client(guests, &record.replica)?.inspect_replica(request).await;
-        let found = found.map_err(|status| peer_error(vmid, &record.replica, status))?.into_inner();
+        let found = inspect_peer(guests, vmid, &record.replica, false).await?;
         names.retain(|name| found.volumes.iter().any(|volume| !volume.snapshots.contains(name)));
     }
     driver.status.lock().missing_snapshots = names;

@@ -11,7 +11,8 @@ pub enum Action {
     /// Replace the record that was read. The next view shows whether that has happened, so a timeout is just a failure.
     Commit(Record),
     /// Like [`Self::Commit`], and move the guest's config to the new primary in the same transaction, to be started there.
-    /// The guest lease stays until this node's QEMU has exited.
+    /// The guest lease stays until this node's QEMU has exited. The driver fails it if that node could not take over, and
+    /// then lets a VM retry its failed request on both copies.
     HandOver(Record),
     /// Have the migration commit, and replace the record that was read in the same transaction.
     CommitMigration(Record),

@@ -35,6 +35,10 @@ fn check_copy(view: &View<'_>, record: &Record) -> Option<Action> {
             let next = record.swapped().next_generation(Cause::CopyReplaced, view.unix_time);
             Action::HandOver(next)
         }
+        // Nothing proves that this copy is bad, so it stays current until the other one has been used.
+        Mismatch::Missing | Mismatch::Unstamped if record.state == State::Current => {
+            Action::HandOver(record.handed_over(view.unix_time))
+        }
         mismatch => invalid_copy(view, mismatch),
     })
 }

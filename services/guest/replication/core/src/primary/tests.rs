@@ -191,3 +191,19 @@ fn a_vm_that_was_resumed_during_its_switchover_fails_the_migration() {
     assert_eq!(node.step(intent, paused, Outcome::Done), Some(Action::FlushLocal));
     assert_eq!(node.step(intent, Some(ATTACHED), Outcome::Done), Some(Action::Reject(Error::Resumed)));
 }
+
+#[test]
+fn a_copy_without_evidence_neither_starts_nor_is_given_up() {
+    let stamp = Stamp { generation: 1, volumes: [("scsi0".to_owned(), "a".to_owned())].into() };
+    for (stamp, mismatch) in [(Some(stamp), Mismatch::Missing), (None, Mismatch::Unstamped)] {
+        let mut node = Node::new(current());
+        node.copy.stamp = stamp;
+        let Some(Action::HandOver(next)) = node.step(Intent::Run, None, Outcome::Failed) else {
+            panic!("the guest is not offered to the replica's node");
+        };
+        assert_eq!((next.state, next.generation, next.is_partial), (crate::State::Current, 1, false));
+        node.record = Some(current().stale(Cause::ReplicaLost, 0));
+        let error = Error::InvalidCopy { node: "hp1".into(), mismatch };
+        assert_eq!(node.step(Intent::Run, None, Outcome::Done), Some(Action::Reject(error)));
+    }
+}
