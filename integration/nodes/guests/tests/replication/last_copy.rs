@@ -1,9 +1,10 @@
 //! The replica is the only good copy: after a power failure of all nodes, and after the primary's volume was replaced.
 
-use std::fs;
+use std::{fs, os::unix::fs::FileExt as _};
 
 use cluster_tests::{Lab, wait};
 use guest_tests::{done, ha, has_qemu, run, run_ok};
+use quorate_formats::replication::sync::State;
 
 use super::fixture::{self, Replicated, service_shows};
 
@@ -24,6 +25,24 @@ async fn a_replaced_primary_is_not_copied_and_its_replica_outlives_the_job(lab: 
     })
     .await;
     assert!(fs::read(&copy).expect("the replica was kept") == data);
+}
+
+async fn a_change_of_a_stopped_vms_disk_reaches_the_replica_and_one_of_the_replica_is_undone(lab: &Lab) {
+    const OFFSET: usize = 8 << 20;
+    let Replicated { primary, replica, vmid } = Replicated::start(lab, "102").await;
+    for (edited, text) in [(primary, b"repaired"), (replica, b"mistaken")] {
+        done(primary, &["stop", vmid]).await;
+        let witness = edited.root().replication_dir(vmid.parse().expect("a VMID")).join("sync/witness.json");
+        wait::until("the copy is idle", async || witness.exists().then_some(()).ok_or("no witness")).await;
+        let image = fs::OpenOptions::new().write(true).open(fixture::disk(edited, vmid));
+        image.and_then(|image| image.write_all_at(text, OFFSET as u64)).expect("our file");
+        done(primary, &["start", vmid]).await;
+        fixture::wait_for(primary, vmid, State::Current).await;
+        fixture::assert_equal(primary, replica, vmid).await;
+        let copy = fs::read(fixture::disk(replica, vmid)).expect("the copy exists");
+        assert!(copy[OFFSET..].starts_with(b"repaired"));
+    }
+    done(primary, &["stop", vmid]).await;
 }
 
 /// A restarted config store has not heard the absent node, and reports the level of release 0.2.0.
@@ -70,5 +89,6 @@ async fn the_only_good_copy_is_kept_and_used() {
     }
     let lab = Lab::cluster(3).await;
     a_replaced_primary_is_not_copied_and_its_replica_outlives_the_job(&lab).await;
+    a_change_of_a_stopped_vms_disk_reaches_the_replica_and_one_of_the_replica_is_undone(&lab).await;
     ha_recovers_a_guest_whose_node_does_not_return_after_a_power_failure(&lab).await;
 }

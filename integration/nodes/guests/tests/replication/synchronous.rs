@@ -201,10 +201,13 @@ async fn a_stop_keeps_the_replica_and_a_crash_or_a_failed_disk_loses_nothing() {
     // The same after the guest's own power-off.
     power_off(primary, vmid).await;
     assert!(guest.record().await.is_clean);
+    done(primary, &["start", vmid]).await;
 
     // A start without the replica, and a stop while it is stale, keep the bitmap.
     guest
         .recovers_from_bitmap(async || {
+            done(primary, &["stop", vmid]).await;
+            wait::until("the export ends", async || export_pid(replica, vmid).map_or(Ok(()), Err)).await;
             replica.stop().await.expect("it runs");
             lab.settled(&[primary, lab.node(3)]).await;
             for _ in 0..2 {

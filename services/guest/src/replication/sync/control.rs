@@ -26,7 +26,7 @@ use super::{
     driver::Driver,
     eligibility, failed, local, refused, replica,
     round::{self, End, Goal, Machine},
-    upkeep, volumes,
+    upkeep, volumes, witness,
 };
 use crate::{
     error::Error,
@@ -91,6 +91,7 @@ pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> 
     let disks = eligibility::disks(guests, vmid, options.config).await;
     if is_incoming {
         // The migration copies the disks, and its commit makes the replica stale.
+        witness::remove(guests, vmid, &driver.export(guests).await).await?;
         let state = match disks {
             Ok(disks) => Some(qemu::State::new(disks, local::identity(guests, &required).await?, None)),
             Err(Error::Replication { .. }) => None,
@@ -191,6 +192,12 @@ async fn start(
         };
         // The permission to launch expires once the core has seen the VM, which may crash before that.
         *machine = Machine { had_vm: intent == Intent::Run, ..Machine::default() };
+        // QEMU is still paused. A failed launch keeps the witness, which spares the next one a comparison.
+        let removed = witness::remove(guests, vmid, &driver.export(guests).await).await;
+        if let Err(error) = removed {
+            vm.quit().await?;
+            return Err(error);
+        }
         let added = match launch.loads_bitmap {
             true => local::load_bitmaps(guests, &vm, launch.generation).await,
             false => bitmaps::replace(&vm, Some(launch.generation)).await.map_err(Error::from),
@@ -225,6 +232,7 @@ async fn withdraw(guests: &Guests, driver: &Arc<Driver>, machine: &mut Machine) 
     let (End::Write, Some(stored)) = (end, stored) else { return Err(busy(driver.vmid)) };
     // The volumes are stamped at the next start, when they no longer change.
     machine.had_vm = false;
+    witness::remove(guests, driver.vmid, &driver.export(guests).await).await?;
     local::mark_alone(guests, driver, &stored.value).await
 }
 

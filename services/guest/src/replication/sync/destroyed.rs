@@ -51,7 +51,7 @@ pub(super) async fn delete_replica(guests: &Guests, driver: &Driver) -> Result<(
     for (_, generation) in requests(guests).await?.into_iter().filter(|(guest, _)| *guest == vmid) {
         let mut export = driver.export(guests).await;
         if let Some(owned) = local::discardable(guests, vmid, generation).await? {
-            replica::end(vmid, &mut export).await?;
+            replica::end(guests, vmid, &mut export).await?;
             // A new guest with this VMID may have been given one of them.
             let named = match guests.load_config(vmid).await {
                 Err(Error::OnOtherNode { .. } | Error::GuestUnknown(_)) => Vec::new(),

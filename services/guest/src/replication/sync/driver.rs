@@ -30,7 +30,7 @@ use super::{
     round::{self, Machine},
     state_disks,
     status::Status,
-    upkeep,
+    upkeep, witness,
 };
 use crate::{
     error::Error,
@@ -242,6 +242,8 @@ pub(crate) fn supervise(guests: &Guests, vm: &Arc<Vm>) {
 pub(crate) async fn exited(guests: &Guests, vm: &Vm) {
     let Some(driver) = guests.sync_replication.find(vm.vmid) else { return };
     if vm.replication.is_enabled() {
+        // If that takes too long, the next start compares the copies.
+        let _ = timeout(EXIT_TIMEOUT, Box::pin(witness::after_vm(guests, &driver, vm))).await;
         if timeout(EXIT_TIMEOUT, Box::pin(round::in_background(guests, &driver))).await.is_err() {
             tracing::warn!(vmid = vm.vmid.get(), "the stop of the replicated VM is not recorded yet");
         }

@@ -3,6 +3,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `stamp.json` | the [`Stamp`] of this node's copy |
+//! | `witness.json` | the [proof](super::witness) that the idle copy is unchanged |
 //! | `volumes.json` | the volumes that belong to the job |
 //! | `alone.json` | the mark that this copy has writes which the other lacks, even if the config store forgets that |
 //! | `bitmaps.json`, `HASH.qcow2` | the generation of the saved bitmaps, and that of each volume |
@@ -55,11 +56,15 @@ pub(super) fn parse(id: &str) -> Result<VolumeId, Error> {
 }
 
 /// `None` if the file is missing or damaged.
-async fn read<T: DeserializeOwned>(guests: &Guests, vmid: Vmid, name: &str) -> Result<Option<T>, Error> {
+pub(super) async fn read<T: DeserializeOwned>(
+    guests: &Guests,
+    vmid: Vmid,
+    name: &str,
+) -> Result<Option<T>, Error> {
     files::read(vmid, directory(guests, vmid).join(name)).await
 }
 
-async fn write(
+pub(super) async fn write(
     guests: &Guests,
     vmid: Vmid,
     name: &str,
@@ -68,7 +73,7 @@ async fn write(
     files::write(directory(guests, vmid).join(name), value).await
 }
 
-async fn remove(guests: &Guests, vmid: Vmid, name: &str) -> Result<(), Error> {
+pub(super) async fn remove(guests: &Guests, vmid: Vmid, name: &str) -> Result<(), Error> {
     let path = directory(guests, vmid).join(name);
     blocking(move || match atomic_file::remove(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -10,7 +10,7 @@
 //! | `control.rs` | starts, offline writes, suspensions and migrations, for the rest of guestd |
 //! | `resync.rs`, `compare.rs`, `blocks.rs` | opening an export and copying to it; comparing the copies; hashing a volume |
 //! | `state_disks.rs` | the copy of the UEFI variables and the TPM's state |
-//! | `local.rs` | this node's stamp, marks and saved bitmaps |
+//! | `local.rs`, `witness.rs` | this node's stamp, marks and saved bitmaps; the proof that its idle copy is unchanged |
 //! | `replica.rs`, `volumes.rs`, `service.rs` | the export; the replica's volumes; `SyncReplicaService` |
 //! | `upkeep.rs` | keeping the job, the record and the local state consistent |
 //! | `destroyed.rs` | deleting a replica whose node has missed the guest's deletion |
@@ -34,6 +34,7 @@ mod state_disks;
 mod status;
 mod upkeep;
 mod volumes;
+mod witness;
 
 use std::{fmt::Display, time::Duration};
 

@@ -21,7 +21,7 @@ use replication_core::{
 };
 use tokio::sync::MutexGuard;
 
-use super::{CALL_TIMEOUT, commit, driver::Driver, failed, local, other_node, refused};
+use super::{CALL_TIMEOUT, commit, driver::Driver, failed, local, other_node, refused, witness};
 use crate::{
     error::Error,
     ops::migrate,
@@ -57,7 +57,9 @@ pub(super) fn forget_key(guests: &Guests, vmid: Vmid) {
 impl Driver {
     pub(super) async fn export(&self, guests: &Guests) -> ExportLock<'_> {
         let mut export = self.export.lock().await;
-        export.take_if(|export| export.process.exited().now_or_never().is_some());
+        if let Some(exited) = export.take_if(|export| export.process.exited().now_or_never().is_some()) {
+            witness::after_export(guests, self.vmid, volume_ids(&exited)).await;
+        }
         if export.is_none() {
             *export = Export::find(&directory(guests, self.vmid)).await;
         }
@@ -65,19 +67,29 @@ impl Driver {
     }
 }
 
-/// Ends the export, if there is one.
-pub(super) async fn end(vmid: Vmid, export: &mut ExportLock<'_>) -> Result<(), Error> {
+fn volume_ids(export: &Export) -> Vec<String> {
+    export.description.iter().flat_map(|it| it.volumes.keys().cloned()).collect()
+}
+
+/// Ends the export, if there is one, and records the state in which it leaves the copy.
+pub(super) async fn end(guests: &Guests, vmid: Vmid, export: &mut ExportLock<'_>) -> Result<(), Error> {
+    if let Some(ended) = kill(vmid, export).await? {
+        witness::after_export(guests, vmid, volume_ids(&ended)).await;
+    }
+    Ok(())
+}
+
+async fn kill(vmid: Vmid, export: &mut ExportLock<'_>) -> Result<Option<Export>, Error> {
     if let Some(running) = export.as_ref() {
         running.end().await.map_err(|cause| failed(vmid, cause))?;
     }
-    **export = None;
-    Ok(())
+    Ok(export.take())
 }
 
 /// Like [`end`], before this node's copy is changed directly.
 pub(crate) async fn end_export(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let driver = Driver::of(guests, vmid);
-    end(vmid, &mut driver.export(guests).await).await
+    end(guests, vmid, &mut driver.export(guests).await).await
 }
 
 /// The latest record, if it names the caller as the node with the other copy.
@@ -214,8 +226,9 @@ pub(super) async fn supervise(guests: &Guests, driver: &Driver) -> Result<(), Er
     for _ in 0..2 {
         let Some(Stored { value: record, version }) = store::sync_record(guests, vmid, Read::Latest).await?
         else {
-            return end(vmid, &mut export).await;
+            return end(guests, vmid, &mut export).await;
         };
+        witness::review(guests, driver, &record, &export).await?;
         if export.is_none() && record.replica != guests.node {
             break;
         }
@@ -227,7 +240,7 @@ pub(super) async fn supervise(guests: &Guests, driver: &Driver) -> Result<(), Er
                 let message = format!("its replica on node '{}' {cause}, and will be rebuilt", guests.node);
                 driver.announce(guests, Priority::Warning, &message);
             }
-            Some(_) => end(vmid, &mut export).await?,
+            Some(_) => end(guests, vmid, &mut export).await?,
             None => {
                 let is_missing = facts.copy.check(0, u64::MAX) == Err(Mismatch::Missing);
                 if is_missing && record.state == State::Current {
@@ -285,9 +298,14 @@ pub(super) async fn open(
         disks.push(Disk { key: volume.key, image, bytes: volume.bytes });
     }
     let (address, mut response) = (peer::own_address(guests, "").await?, api::OpenReplicaResponse::default());
+    let is_known = export.is_some() || facts.has_vm || witness::is_unchanged(guests, vmid).await;
+    if !is_known {
+        // The next request finds this export, and must not take the copy for compared.
+        local::remove_stamp(guests, vmid).await?;
+    }
     for step in plan.steps {
         let Step::Start(core::Export { id, volumes, .. }) = step else {
-            end(vmid, &mut export).await?;
+            kill(vmid, &mut export).await?;
             continue;
         };
         let started = Export::start(&directory(guests, vmid), address, id.0, &disks, volumes).await;
@@ -297,7 +315,8 @@ pub(super) async fn open(
         (response.export_id, response.address, response.key) = (id.0, address.ip.to_string(), key);
         *export = Some(started);
     }
-    response.stamped = plan.offer.is_some_and(|offer| offer.is_stamped);
+    witness::remove(guests, vmid, &export).await?;
+    response.stamped = is_known && plan.offer.is_some_and(|offer| offer.is_stamped);
     driver.upkeep_due.notify_one();
     Ok(response)
 }
@@ -324,7 +343,7 @@ pub(super) async fn seal(
             _ => Err(refused(vmid, &Refusal::ExportEnded)),
         };
         if done.is_err() {
-            end(vmid, &mut export).await?;
+            end(guests, vmid, &mut export).await?;
             return done;
         }
     }

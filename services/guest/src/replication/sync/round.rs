@@ -23,7 +23,7 @@ use replication_core::{
 };
 use tokio::time::timeout;
 
-use super::{actions, driver::Driver, failed, local, refused, resync::Job, upkeep};
+use super::{actions, driver::Driver, failed, local, refused, resync::Job, upkeep, witness};
 use crate::{
     error::Error,
     registry::Guests,
@@ -235,6 +235,7 @@ async fn choose(
     let (guests, vmid, record) = (step.guests, step.vmid(), step.stored.map(|stored| &stored.value));
     let open_volumes = step.vm.map(|vm| vm.replication.state().volumes);
     let (mut copy, mut saved_bitmap, mut is_exporting) = (LocalCopy::default(), None, false);
+    let mut is_unchanged = false;
     match record {
         // A running VM uses its stamp only to renew it, so an unreadable one must not keep it paused.
         Some(_) if step.vm.is_some() => copy.stamp = local::stamp(guests, vmid).await.unwrap_or_default(),
@@ -242,6 +243,7 @@ async fn choose(
             copy = local::copy(guests, vmid, record).await?;
             saved_bitmap = local::saved_bitmap(guests, vmid).await?;
             is_exporting = step.driver.export(guests).await.is_some();
+            is_unchanged = witness::is_unchanged(guests, vmid).await;
         }
         None => {}
     }
@@ -264,6 +266,7 @@ async fn choose(
         vm: observed.map(|observed| observed.vm),
         open_volumes: open_volumes.as_ref(),
         copy: &copy,
+        is_unchanged,
         saved_bitmap,
         is_exporting,
         is_suspended,

@@ -30,7 +30,7 @@ async fn close(guests: &Guests, caller: &str, request: api::CloseReplicaRequest)
     let driver = Driver::of(guests, vmid);
     let mut export = driver.export(guests).await;
     if replica::id_of(&export) == Some(request.export_id) {
-        replica::end(vmid, &mut export).await
+        replica::end(guests, vmid, &mut export).await
     } else {
         Ok(())
     }

@@ -12,7 +12,7 @@ use tonic::Code;
 use super::{
     driver::Driver,
     local::{self, Owned},
-    refused, replica,
+    refused, replica, witness,
 };
 use crate::{
     error::{Error, VolumeError},
@@ -80,6 +80,9 @@ pub(super) async fn prepare(
     let vmid = Vmid::try_from(request.vmid)?;
     let driver = Driver::of(guests, vmid);
     let mut export = driver.export(guests).await;
+    // A write that this finds may forbid the request.
+    witness::review(guests, &driver, &replica::record_for(guests, vmid, caller).await?.value, &export)
+        .await?;
     let record = replica::authorize(guests, vmid, caller, request.generation).await?;
     if request.volumes.iter().map(|volume| volume.volume_id.clone()).collect::<BTreeSet<_>>()
         != record.volumes
@@ -105,7 +108,7 @@ pub(super) async fn prepare(
         sizes.push(found);
     }
     for id in before.volumes.difference(&record.volumes) {
-        replica::end(vmid, &mut export).await?;
+        replica::end(guests, vmid, &mut export).await?;
         free(guests, id).await?;
     }
     // Before the allocation, so that a crash leaves no volume that the job would reject.
@@ -120,7 +123,7 @@ pub(super) async fn prepare(
     for (wanted, mut found) in request.volumes.into_iter().zip(sizes) {
         let volume = local::parse(&wanted.volume_id)?;
         if may_replace && is_of_larger_disk(guests, &volume, &wanted, found).await? {
-            replica::end(vmid, &mut export).await?;
+            replica::end(guests, vmid, &mut export).await?;
             local::remove_stamp(guests, vmid).await?;
             free(guests, &wanted.volume_id).await?;
             found = None;
@@ -130,7 +133,7 @@ pub(super) async fn prepare(
             continue;
         }
         // No bitmap lists the new blocks, whose content may differ from the primary's.
-        replica::end(vmid, &mut export).await?;
+        replica::end(guests, vmid, &mut export).await?;
         local::remove_stamp(guests, vmid).await?;
         if found.is_some() {
             guests.volumes.grow_volume(&volume, wanted.bytes).await?;
@@ -218,7 +221,7 @@ pub(super) async fn remove(
     if record.state != State::Stale {
         return Err(rejected(vmid, Reason::ReplicationBusy, "its replica is in use; retry"));
     }
-    replica::end(vmid, &mut export).await?;
+    replica::end(guests, vmid, &mut export).await?;
     let is_diverged = record.is_diverged || local::is_alone(guests, vmid, &record).await?;
     let (owned, mut left_over) = (local::owned(guests, vmid, &record).await?, Vec::new());
     let mut ids: BTreeSet<String> = request.volume_ids.into_iter().collect();
@@ -250,8 +253,12 @@ pub(super) async fn inspect(
 ) -> Result<api::InspectReplicaResponse, Error> {
     let record = replica::record_for(guests, vmid, caller).await?.value;
     let driver = Driver::of(guests, vmid);
-    let export_id = replica::id_of(&*driver.export(guests).await);
-    let mut response = api::InspectReplicaResponse { export_id, ..Default::default() };
+    let export = driver.export(guests).await;
+    witness::review(guests, &driver, &record, &export).await?;
+    let export_id = replica::id_of(&export);
+    let may_have_changed = export.is_none() && !witness::is_unchanged(guests, vmid).await;
+    drop(export);
+    let mut response = api::InspectReplicaResponse { export_id, may_have_changed, ..Default::default() };
     let described = async {
         let found = local::identity(guests, &record.volumes).await?;
         let stamp = local::stamp(guests, vmid).await?.filter(|stamp| stamp.volumes == found);

@@ -85,7 +85,7 @@ pub enum Cause {
     BitmapLost,
     /// The stamp of a copy did not match.
     CopyReplaced,
-    /// An operation wrote to the primary's volumes directly.
+    /// An operation wrote to the primary's volumes directly, or nothing proves that they are unchanged since the last stop.
     OfflineWrite,
     /// The disks were migrated to a third node.
     Moved,
@@ -277,7 +277,7 @@ impl Display for Cause {
             Self::UncleanStop => "the VM did not stop cleanly",
             Self::BitmapLost => "the list of changed blocks was lost",
             Self::CopyReplaced => "the volumes of one copy were replaced",
-            Self::OfflineWrite => "an operation changed the disks",
+            Self::OfflineWrite => "the disks may have changed without the replica",
             Self::Moved => "a migration copied the disks",
             Self::Forced => "the replica was promoted by force",
             Self::Outdated => "the replication record may have missed writes",

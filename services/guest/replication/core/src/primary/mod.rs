@@ -54,8 +54,8 @@ impl Default for Timings {
 /// A permission that holds for one version of the record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Grant {
-    /// The VM may start.
-    Launch { loads_bitmap: bool },
+    /// The VM may start. With `keeps_generation`, that relies on the copy being as the last stop has left it.
+    Launch { loads_bitmap: bool, keeps_generation: bool },
     /// The running VM may begin an empty bitmap.
     ResetBitmaps,
     /// An operation may change the volumes.
@@ -153,6 +153,7 @@ impl Primary {
             self.session.take_if(|session| session.generation != record.generation);
         }
         let has_expired = |grant: Grant| match grant {
+            Grant::Launch { keeps_generation: true, .. } if !view.is_unchanged => true,
             Grant::Launch { .. } | Grant::CleanStop { .. } => view.vm.is_some(),
             Grant::ResetBitmaps => view.vm.is_none(),
             Grant::Write => view.intent != Intent::Write,

@@ -74,15 +74,18 @@ impl Primary {
     }
 
     fn start(&mut self, view: &View<'_>, record: &Record) -> Action {
-        let Some(grant @ Grant::Launch { loads_bitmap }) = self.grant else {
+        let Some(grant @ Grant::Launch { loads_bitmap, .. }) = self.grant else {
             (self.session, self.is_replica_lost) = (None, false);
             let loads_bitmap = record.state != State::Current;
-            if record.is_clean && (!loads_bitmap || view.saved_bitmap == Some(record.generation)) {
+            let knows_differences = !loads_bitmap || view.saved_bitmap == Some(record.generation);
+            if record.is_clean && view.is_unchanged && knows_differences {
                 let next = Record { is_clean: false, ..record.successor() };
-                return self.propose(next, Grant::Launch { loads_bitmap });
+                return self.propose(next, Grant::Launch { loads_bitmap, keeps_generation: true });
             }
-            let next = record.next_generation(Cause::UncleanStop, view.unix_time);
-            return self.propose(next, Grant::Launch { loads_bitmap: false });
+            let cause =
+                if record.is_clean && !view.is_unchanged { Cause::OfflineWrite } else { Cause::UncleanStop };
+            let next = record.next_generation(cause, view.unix_time);
+            return self.propose(next, Grant::Launch { loads_bitmap: false, keeps_generation: false });
         };
         let launch = Launch { export: None, generation: record.generation, loads_bitmap };
         if record.state != State::Current {

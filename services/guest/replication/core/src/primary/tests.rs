@@ -18,6 +18,7 @@ struct Node {
     primary: Primary,
     record: Option<Record>,
     copy: LocalCopy,
+    is_unchanged: bool,
     now: Duration,
 }
 
@@ -29,7 +30,13 @@ impl Node {
     fn new(record: Record) -> Self {
         let stamp = Some(Stamp { generation: 1, volumes: VolumeIdentity::new() });
         let copy = LocalCopy { stamp, volumes: Some(VolumeIdentity::new()) };
-        Self { primary: Primary::default(), record: Some(record), copy, now: Duration::ZERO }
+        Self {
+            primary: Primary::default(),
+            record: Some(record),
+            copy,
+            is_unchanged: true,
+            now: Duration::ZERO,
+        }
     }
 
     /// Takes the next action, and reports this outcome for it.
@@ -43,6 +50,7 @@ impl Node {
             vm,
             open_volumes: vm.and(Some(&VolumeIdentity::new())),
             copy: &self.copy,
+            is_unchanged: self.is_unchanged,
             saved_bitmap: None,
             is_exporting: false,
             is_suspended: false,
@@ -206,4 +214,22 @@ fn a_copy_without_evidence_neither_starts_nor_is_given_up() {
         let error = Error::InvalidCopy { node: "hp1".into(), mismatch };
         assert_eq!(node.step(Intent::Run, None, Outcome::Done), Some(Action::Reject(error)));
     }
+}
+
+#[test]
+fn a_start_compares_the_copies_unless_its_own_is_provably_unchanged() {
+    let clean = Record { is_clean: true, ..current() };
+    let mut node = Node::new(clean.clone());
+    node.is_unchanged = false;
+    let expected = Action::Commit(clean.next_generation(Cause::OfflineWrite, 0));
+    assert_eq!(node.step(Intent::Run, None, Outcome::Done), Some(expected));
+
+    // The copy is changed after a start has failed, whose permission is still there.
+    let (mut node, started) = (Node::new(clean), current().successor());
+    assert_eq!(node.step(Intent::Run, None, Outcome::Done), Some(Action::Commit(started.clone())));
+    node.record = Some(started.clone());
+    assert_eq!(node.step(Intent::Run, None, Outcome::Failed), Some(resync::open(&started)));
+    node.is_unchanged = false;
+    let expected = Action::Commit(started.next_generation(Cause::UncleanStop, 0));
+    assert_eq!(node.step(Intent::Run, None, Outcome::Done), Some(expected));
 }

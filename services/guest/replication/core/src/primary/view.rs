@@ -24,6 +24,8 @@ pub struct View<'a> {
     pub open_volumes: Option<&'a VolumeIdentity>,
     /// This node's copy.
     pub copy: &'a LocalCopy,
+    /// There is proof that nobody has written to that copy since its last VM or export ended. Only a start reads this.
+    pub is_unchanged: bool,
     /// The generation of the saved bitmap, if there is one.
     pub saved_bitmap: Option<u64>,
     /// This node still has an export process for the guest.

@@ -119,6 +119,7 @@ impl World {
             vm,
             open_volumes: vm.and(volumes.volumes.as_ref()),
             copy: &copy,
+            is_unchanged: true,
             saved_bitmap: self.nodes[node].saved_bitmap.map(|(generation, _)| generation),
             is_exporting: self.nodes[node].export.is_some() && !self.is(Mutation::KeepExport),
             is_suspended: self.has(Kind::Maintenance, 1 - node),

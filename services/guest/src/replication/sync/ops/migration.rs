@@ -62,6 +62,7 @@ pub(crate) async fn plan(
         record.is_clean || guests.is_running(vmid) || volumes.iter().all(|it| Slot::of(&it.key).is_some());
     let may_swap = !required.is_empty()
         && has_all_state
+        && (guests.is_running(vmid) || sync::witness::is_unchanged(guests, vmid).await)
         && required == record.volumes
         && required.iter().all(keeps_storage)
         && promotion::promote(&record, target, store::cluster(guests).await?).is_ok();
@@ -115,7 +116,8 @@ pub(super) async fn inspect(
     let request = deadline(InspectReplicaRequest { vmid: vmid.get(), check_start: false }, DEADLINE);
     let found = sync::client(guests, &record.replica)?.inspect_replica(request).await;
     let found = found.map_err(|status| sync::peer_error(vmid, &record.replica, status))?.into_inner();
-    Ok((found.generation == Some(record.generation) && found.problem.is_empty()).then_some(found.volumes))
+    let is_valid = found.generation == Some(record.generation) && !found.may_have_changed;
+    Ok((is_valid && found.problem.is_empty()).then_some(found.volumes))
 }
 
 /// Adds the record to the commit of a migration. `config` is the source's, and `copied` maps the volumes that were copied to

@@ -18,7 +18,7 @@ use crate::{
     registry::Guests,
     replication::{
         store::Stored,
-        sync::{self, replica},
+        sync::{self, replica, witness},
     },
 };
 
@@ -54,7 +54,7 @@ pub(crate) async fn both<T>(
         return grow.await;
     }
     if grows_replica && grow_replica(guests, vmid, &record, volume, bytes).await? {
-        return grow.await;
+        return witness::keep(guests, vmid, &record, grow).await;
     }
     let _permit = sync::allow_write(guests, vmid).await?;
     grow.await
@@ -108,7 +108,8 @@ pub(crate) async fn resize(
     let volume = replica::check_owned(guests, vmid, &record, &request.volume_id).await?;
     replica::end_export(guests, vmid).await?;
     if guests.volumes.volume(&volume).await?.virtual_bytes < request.bytes {
-        guests.volumes.grow_volume(&volume, request.bytes).await?;
+        let grow = async { Ok(guests.volumes.grow_volume(&volume, request.bytes).await?) };
+        witness::keep(guests, vmid, &record, grow).await?;
     }
     Ok(ResizeReplicaResponse {})
 }
