@@ -230,8 +230,21 @@ async fn a_stop_keeps_the_replica_and_a_crash_or_a_failed_disk_loses_nothing() {
     assert!(guest.recovers(&before).await.generation > before.generation);
     assert_equal(primary, replica, vmid).await;
 
-    // A failed local disk moves the VM to its replica.
-    fail_writes(pid(primary, vmid).await);
+    // A failed local disk moves the VM to its replica, but not while that node lacks its ISO image.
+    let images = primary.root().as_path().join("var/lib/vz/template/iso");
+    fs::create_dir_all(&images).and_then(|()| fs::write(images.join("a.iso"), [0; 2048])).expect("our file");
+    done(primary, &["stop", vmid]).await;
+    qm_line(primary, "set 100 --ide2 local:iso/a.iso,media=cdrom --boot order=virtio0").await;
+    done(primary, &["start", vmid]).await;
+    let (before, qemu) = (wait_for(primary, vmid, State::Current).await, pid(primary, vmid).await);
+    fail_writes(qemu);
+    wait::until("the job names the image", async || {
+        let log = guest.pvesr("log").await;
+        if log.contains("cannot start on node") && log.contains("a.iso") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    assert_eq!((guest.record().await, pid(primary, vmid).await), (before, qemu));
+    qm_line(primary, "set 100 --ide2 none,media=cdrom").await;
     let moved =
         wait_for_record(replica, vmid, "the roles are swapped", |now| now.primary == replica.name()).await;
     assert!(moved.unprotected.is_none_or(|unprotected| unprotected.cause == Cause::DiskFailed));

@@ -14,7 +14,7 @@ use quorate_proto::guest::v1::{StartRequest, guest_service_client::GuestServiceC
 use quorate_types::{GuestKind, Reason, Vmid};
 use replication_core::{
     Cause, Mismatch, Record, Stamp, State,
-    primary::{Action, Intent, Outcome},
+    primary::{Action, Intent, Outcome, Timings},
     replica::Request,
 };
 use serde_json::json;
@@ -152,6 +152,9 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
         step.driver.announce(guests, Priority::Error, &cause);
         return Ok(());
     }
+    if let Some(vm) = step.vm.filter(|_| step.intent == Intent::Run) {
+        check_takeover(step, vm, next).await?;
+    }
     guests.store.ensure_dir(&paths::guest_directory(target, GuestKind::Vm)).await?;
     let (mut transaction, path) = (Transaction::default(), guests.vm_config_path(vmid));
     transaction.check(&path, loaded.version);
@@ -166,6 +169,29 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
         tokio::spawn(start_elsewhere(guests.shared(), vm.clone(), target.clone(), limit));
     }
     Ok(())
+}
+
+/// Fails unless the new primary could start the VM, which then retries its request on both copies. The replica stays current,
+/// so the VM continues here once its disk works, or moves once the obstacle is gone.
+async fn check_takeover(step: &Step<'_>, vm: &Vm, next: &Record) -> Result<(), Error> {
+    let (guests, vmid, target) = (step.guests, step.vmid(), &next.primary);
+    let obstacle = match inspect_peer(guests, vmid, target, true).await {
+        Ok(found) if !found.problem.is_empty() => found.problem,
+        Ok(found) if found.generation != Some(next.generation) => "its copy is not valid".to_owned(),
+        Ok(found) if found.can_start => return Ok(()),
+        Ok(_) => "it does not confirm that it can start the VM; upgrade it".to_owned(),
+        Err(error) => chain(&error),
+    };
+    let obstacle = obstacle.strip_prefix(&format!("guest {vmid}: ")).unwrap_or(&obstacle);
+    let cause = format!(
+        "its local disk has failed, and it is paused because it cannot start on node '{target}': {obstacle}"
+    );
+    let error = failed(vmid, cause);
+    step.driver.announce_failure(guests, &error);
+    if timeout(Timings::default().retry, vm.replication.stopping.cancelled()).await.is_err() {
+        power::resume(vm).await?;
+    }
+    Err(error)
 }
 
 /// Fails unless the new primary has a valid copy. Otherwise the guest waits here, where its volumes may yet appear.

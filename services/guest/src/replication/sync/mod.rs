@@ -12,6 +12,7 @@
 //! | `state_disks.rs` | the copy of the UEFI variables and the TPM's state |
 //! | `local.rs`, `witness.rs` | this node's stamp, marks and saved bitmaps; the proof that its idle copy is unchanged |
 //! | `replica.rs`, `volumes.rs`, `service.rs` | the export; the replica's volumes; `SyncReplicaService` |
+//! | `inspect.rs` | the evidence that the other node asks for |
 //! | `upkeep.rs` | keeping the job, the record and the local state consistent |
 //! | `destroyed.rs` | deleting a replica whose node has missed the guest's deletion |
 //! | `eligibility.rs`, `status.rs` | what can be replicated; what `pvesr` shows |
@@ -24,6 +25,7 @@ mod control;
 pub(crate) mod destroyed;
 mod driver;
 mod eligibility;
+mod inspect;
 mod local;
 pub(crate) mod ops;
 pub(crate) mod replica;

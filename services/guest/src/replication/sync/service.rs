@@ -6,7 +6,7 @@ use quorate_proto::guest::v1::{self as api, sync_replica_service_server::SyncRep
 use quorate_types::Vmid;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{compare, driver::Driver, ops, replica, state_disks, volumes};
+use super::{compare, driver::Driver, inspect, ops, replica, state_disks, volumes};
 use crate::{
     error::Error,
     grpc::{ResponseStream, run_to_completion},
@@ -79,8 +79,7 @@ impl SyncReplicaService for Service {
         request: Request<api::InspectReplicaRequest>,
     ) -> Result<Response<api::InspectReplicaResponse>, Status> {
         let (guests, caller, request) = self.accept(request)?;
-        let vmid = Vmid::try_from(request.vmid).map_err(Error::from)?;
-        Ok(Response::new(volumes::inspect(&guests, &caller, vmid).await?))
+        run_to_completion(async move { inspect::inspect(&guests, &caller, request).await }).await
     }
 
     async fn hash_replica(

@@ -33,7 +33,7 @@ async fn size(guests: &Guests, volume: &VolumeId) -> Result<Option<u64>, Error> 
 }
 
 /// The snapshots that the storage has of a volume.
-async fn snapshots(guests: &Guests, volume: &VolumeId) -> Result<Vec<String>, Error> {
+pub(super) async fn snapshots(guests: &Guests, volume: &VolumeId) -> Result<Vec<String>, Error> {
     if !guestd_volumes::has_native_snapshots(&guests.storages.storage_config().await?, volume) {
         return Ok(Vec::new());
     }
@@ -243,36 +243,4 @@ pub(super) async fn remove(
         return Err(refused(vmid, &Refusal::Diverged { node: guests.node.clone() }));
     }
     Ok(api::RemoveReplicaResponse { left_over })
-}
-
-/// Describes this node's copy.
-pub(super) async fn inspect(
-    guests: &Guests,
-    caller: &str,
-    vmid: Vmid,
-) -> Result<api::InspectReplicaResponse, Error> {
-    let record = replica::record_for(guests, vmid, caller).await?.value;
-    let driver = Driver::of(guests, vmid);
-    let export = driver.export(guests).await;
-    witness::review(guests, &driver, &record, &export).await?;
-    let export_id = replica::id_of(&export);
-    let may_have_changed = export.is_none() && !witness::is_unchanged(guests, vmid).await;
-    drop(export);
-    let mut response = api::InspectReplicaResponse { export_id, may_have_changed, ..Default::default() };
-    let described = async {
-        let found = local::identity(guests, &record.volumes).await?;
-        let stamp = local::stamp(guests, vmid).await?.filter(|stamp| stamp.volumes == found);
-        response.generation = stamp.map(|stamp| stamp.generation);
-        for id in found.into_keys() {
-            let volume = local::parse(&id)?;
-            let bytes = guests.volumes.volume(&volume).await?.virtual_bytes;
-            let snapshots = snapshots(guests, &volume).await?;
-            response.volumes.push(api::ReplicaVolume { key: String::new(), volume_id: id, bytes, snapshots });
-        }
-        Ok::<_, Error>(())
-    };
-    if let Err(error) = described.await {
-        response.problem = chain(&error);
-    }
-    Ok(response)
 }

@@ -1,0 +1,71 @@
+//! `InspectReplica`: what the guest's node may ask of the other node before it relies on a copy.
+
+use quorate_daemon::telemetry::chain;
+use quorate_formats::guest::VmConfig;
+use quorate_proto::guest::v1 as api;
+use quorate_types::{GuestKind, Reason, Vmid};
+
+use super::{driver::Driver, local, replica, volumes::snapshots, witness};
+use crate::{
+    error::Error,
+    ops::power::{hookscript, vm::check_restart},
+    registry::{Guests, parse_config},
+    replication::rejected,
+};
+
+/// Describes this node's copy.
+pub(super) async fn inspect(
+    guests: &Guests,
+    caller: &str,
+    request: api::InspectReplicaRequest,
+) -> Result<api::InspectReplicaResponse, Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    let record = replica::record_for(guests, vmid, caller).await?.value;
+    let driver = Driver::of(guests, vmid);
+    let export = driver.export(guests).await;
+    witness::review(guests, &driver, &record, &export).await?;
+    let export_id = replica::id_of(&export);
+    let may_have_changed = export.is_none() && !witness::is_unchanged(guests, vmid).await;
+    drop(export);
+    let mut response = api::InspectReplicaResponse { export_id, may_have_changed, ..Default::default() };
+    let described = async {
+        let found = local::identity(guests, &record.volumes).await?;
+        let stamp = local::stamp(guests, vmid).await?.filter(|stamp| stamp.volumes == found);
+        response.generation = stamp.map(|stamp| stamp.generation);
+        for id in found.into_keys() {
+            let volume = local::parse(&id)?;
+            let bytes = guests.volumes.volume(&volume).await?.virtual_bytes;
+            let snapshots = snapshots(guests, &volume).await?;
+            response.volumes.push(api::ReplicaVolume { key: String::new(), volume_id: id, bytes, snapshots });
+        }
+        if request.check_start {
+            check_start(guests, vmid, &config_of(guests, vmid, caller).await?).await?;
+            response.can_start = true;
+        }
+        Ok::<_, Error>(())
+    };
+    if let Err(error) = described.await {
+        response.problem = chain(&error);
+    }
+    Ok(response)
+}
+
+/// The configuration of a VM that `caller` owns. Call this after a linearizable read.
+async fn config_of(guests: &Guests, vmid: Vmid, caller: &str) -> Result<VmConfig, Error> {
+    let file = guests.store.get(&quorate_formats::paths::guest_config(caller, GuestKind::Vm, vmid)).await?;
+    let not_owner =
+        || rejected(vmid, Reason::ReplicationRoleMismatch, format!("it is not a VM of node '{caller}'"));
+    Ok(parse_config(vmid, GuestKind::Vm, file.ok_or_else(not_owner)?)?.config)
+}
+
+/// Fails if this node lacks something that a start needs, such as an ISO image, a bridge, a device or the hookscript.
+async fn check_start(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    if guests.sync_replication.leaving.is_cancelled() {
+        return Err(rejected(vmid, Reason::ReplicationBusy, "the host is shutting down"));
+    }
+    guests.hold.check_start(vmid)?;
+    if let Some(script) = config.get(hookscript::KEY) {
+        hookscript::script_path(guests, script).await.map_err(Error::setting(vmid))?;
+    }
+    Box::pin(check_restart(guests, vmid, config)).await
+}
