@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::FileExt as _};
 
-use cluster_tests::{Lab, wait};
+use cluster_tests::{Lab, cli, wait};
 use guest_tests::{done, ha, has_qemu, run, run_ok};
 use quorate_formats::replication::sync::State;
 
@@ -43,6 +43,30 @@ async fn a_change_of_a_stopped_vms_disk_reaches_the_replica_and_one_of_the_repli
         assert!(copy[OFFSET..].starts_with(b"repaired"));
     }
     done(primary, &["stop", vmid]).await;
+}
+
+/// A rebuilt cluster has the job from its backup, but neither the record nor the stamps.
+async fn a_job_without_a_record_does_not_choose_between_two_copies(lab: &Lab) {
+    let (named, other, vmid) = (lab.node(1), lab.node(2), "103");
+    fixture::create_vm(named, vmid).await;
+    let newer = fixture::disk(other, vmid);
+    fs::create_dir_all(newer.parent().expect("a directory"))
+        .and_then(|()| fs::write(&newer, [7; 512]))
+        .expect("our file");
+    let jobs = cli::done(named, &["cfg", "get", "replication.cfg"]).await;
+    cli::put(
+        named,
+        "replication.cfg",
+        &format!("{jobs}\nlocal: 103-0\n\ttarget hp2\n\tmode sync\n\tdisable 1\n"),
+    )
+    .await;
+
+    let started = run(named, "qm", &["start", vmid]).await;
+    assert!(!started.ok && started.err.contains("on node 'hp2' (last written at"), "{started:?}");
+    run_ok(named, "pvesr", &["delete", "103-0", "--force"]).await;
+    done(named, &["start", vmid]).await;
+    done(named, &["stop", vmid]).await;
+    assert_eq!(fs::read(&newer).expect("the other copy was kept"), [7; 512]);
 }
 
 /// A restarted config store has not heard the absent node, and reports the level of release 0.2.0.
@@ -90,5 +114,6 @@ async fn the_only_good_copy_is_kept_and_used() {
     let lab = Lab::cluster(3).await;
     a_replaced_primary_is_not_copied_and_its_replica_outlives_the_job(&lab).await;
     a_change_of_a_stopped_vms_disk_reaches_the_replica_and_one_of_the_replica_is_undone(&lab).await;
+    a_job_without_a_record_does_not_choose_between_two_copies(&lab).await;
     ha_recovers_a_guest_whose_node_does_not_return_after_a_power_failure(&lab).await;
 }

@@ -10,7 +10,10 @@ use crate::{
     error::Error,
     ops::power::{hookscript, vm::check_restart},
     registry::{Guests, parse_config},
-    replication::rejected,
+    replication::{
+        rejected,
+        store::{self, Read},
+    },
 };
 
 /// Describes this node's copy.
@@ -20,6 +23,9 @@ pub(super) async fn inspect(
     request: api::InspectReplicaRequest,
 ) -> Result<api::InspectReplicaResponse, Error> {
     let vmid = Vmid::try_from(request.vmid)?;
+    if store::sync_record(guests, vmid, Read::Latest).await?.is_none() {
+        return namesakes(guests, vmid, &config_of(guests, vmid, caller).await?).await;
+    }
     let record = replica::record_for(guests, vmid, caller).await?.value;
     let driver = Driver::of(guests, vmid);
     let export = driver.export(guests).await;
@@ -46,6 +52,30 @@ pub(super) async fn inspect(
     };
     if let Err(error) = described.await {
         response.problem = chain(&error);
+    }
+    Ok(response)
+}
+
+/// This node's volumes with the IDs that a job for this configuration would copy.
+pub(super) async fn namesakes(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+) -> Result<api::InspectReplicaResponse, Error> {
+    let (mut ids, storages) =
+        (store::selection(guests, vmid, config).await?.required(), guests.storages.storage_config().await?);
+    ids.retain(|id| {
+        id.split_once(':').and_then(|(name, _)| storages.get(name)).is_some_and(|it| it.is_for(&guests.node))
+    });
+    let mut response = api::InspectReplicaResponse::default();
+    for volume_id in local::identity(guests, &ids).await?.into_keys() {
+        let volume = local::parse(&volume_id)?;
+        if volume.is_file() {
+            let time = super::state_disks::modified(guests, &volume_id, &mut None).await?;
+            let seconds = jiff::Timestamp::try_from(time).ok().map(jiff::Timestamp::as_second);
+            response.modified_time = response.modified_time.max(seconds);
+        }
+        response.volumes.push(api::ReplicaVolume { volume_id, ..api::ReplicaVolume::default() });
     }
     Ok(response)
 }

@@ -102,7 +102,11 @@ pub(super) async fn follow(guests: &Guests, driver: &Driver, vm: &Vm) {
 }
 
 /// The time of the last write to a volume's file or device. `path` caches its location.
-async fn modified(guests: &Guests, id: &str, path: &mut Option<PathBuf>) -> Result<SystemTime, Error> {
+pub(super) async fn modified(
+    guests: &Guests,
+    id: &str,
+    path: &mut Option<PathBuf>,
+) -> Result<SystemTime, Error> {
     let volume = local::parse(id)?;
     let file = match path.take() {
         Some(file) => file,

@@ -5,17 +5,18 @@ use std::{sync::Arc, time::Duration};
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::{client::deadline, clock::now, telemetry::chain};
 use quorate_formats::{
+    guest::VmConfig,
     migration,
-    paths::REPLICATION_CFG,
-    replication::{self, Config, Job, Mode, Removal},
+    paths::{self, REPLICATION_CFG},
+    replication::{self, Config, Job, JobId, Mode, Removal},
 };
 use quorate_proto::guest::v1 as api;
-use quorate_types::{Reason, Vmid};
+use quorate_types::{GuestKind, Reason, Vmid};
 use replication_core::{Cause, Record, State};
 
 use super::{
-    client, commit, control, destroyed, driver::Driver, inspect_peer, local, peer_error, replica, round,
-    volumes,
+    client, commit, control, destroyed, driver::Driver, inspect, inspect_peer, local, peer_error, replica,
+    round, volumes,
 };
 use crate::{
     error::Error,
@@ -164,6 +165,7 @@ pub(super) async fn create_record(guests: &Guests, vmid: Vmid) -> Result<bool, E
         );
         return Err(rejected(vmid, Reason::ReplicationRecordInvalid, cause));
     }
+    check_only_copy(guests, job.id, target, &loaded.config).await?;
     let record =
         Record { volumes, ..Record::new(&guests.node, target, guests.store.status().await?.version, now()) };
     let mut transaction = Transaction::default();
@@ -179,6 +181,41 @@ pub(super) async fn create_record(guests: &Guests, vmid: Vmid) -> Result<bool, E
         }
         created => Ok(created.map(|_| true)?),
     }
+}
+
+/// Fails unless the target of a job without a record confirms that it has no copy. After a restore of the config store, the
+/// guest may have run there last, and the stamps may be lost with the nodes' system disks.
+async fn check_only_copy(guests: &Guests, id: JobId, target: &str, config: &VmConfig) -> Result<(), Error> {
+    let (vmid, node) = (id.vmid, &guests.node);
+    let theirs = inspect_peer(guests, vmid, target, false).await.map_err(|error| {
+        let text = chain(&error);
+        let cause = format!(
+            "job {id} has no record, and node '{target}', which may have a newer copy of the disks, cannot be asked ({}); \
+             retry when it can, or run 'pvesr delete {id} --force' to use the disks on this node",
+            text.strip_prefix(&format!("guest {vmid}: ")).unwrap_or(&text)
+        );
+        super::failed(vmid, cause)
+    })?;
+    if theirs.volumes.is_empty() {
+        return Ok(());
+    }
+    let ours = inspect::namesakes(guests, vmid, config).await?;
+    let describe =
+        |copy: &api::InspectReplicaResponse| match copy.modified_time.map(jiff::Timestamp::from_second) {
+            _ if copy.volumes.is_empty() => "missing".to_owned(),
+            Some(Ok(time)) => format!("last written at {time}"),
+            _ => "of unknown age".to_owned(),
+        };
+    let file = |node: &str| paths::guest_config(node, GuestKind::Vm, vmid);
+    let cause = format!(
+        "job {id} has no record, so it is unknown which copy of the disks is newer: the one on node '{node}' ({}) or the one on \
+         node '{target}' ({}); to use the latter, run 'pvecm cfg mv {} {}'; in either case, then run 'pvesr delete {id} --force'",
+        describe(&ours),
+        describe(&theirs),
+        file(node),
+        file(target)
+    );
+    Err(rejected(vmid, Reason::ReplicationRecordInvalid, cause))
 }
 
 /// Does what is due, and returns the pause until the next check.
