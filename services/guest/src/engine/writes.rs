@@ -59,6 +59,7 @@ pub(crate) async fn lock_to_read(
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = load(guests, vmid, kind).await?;
     check_lock(vmid, &loaded.config, false)?;
+    crate::replication::scheduled::before_start(guests, vmid).await?;
     let config = loaded.config.clone();
     lock(guests, operation, &mut loaded, name, |record| record.file = file).await?;
     Ok(config)

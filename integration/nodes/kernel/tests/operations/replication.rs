@@ -12,7 +12,7 @@ const GUEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../guests/data/guest.b
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
 fn long_zfs_replicas_follow_their_vms() {
-    play(&["vm", "namesake"]);
+    play(&["vm", "namesake", "taken_over"]);
 }
 
 #[test]

@@ -153,6 +153,26 @@ namesake() {
     on 2 qm rollback 104 kept
 }
 
+# A clone, a disk move and a backup copy the recorded snapshot of a replica that was taken over, not what has arrived since.
+taken_over() {
+    local vmid
+    for vmid in 120 121 122; do
+        create_vm $vmid
+        on 1 pvesr create-local-job $vmid-0 hp2 --schedule '2099-01-01 00:00'
+        run 1 $vmid-0
+        on 1 pvesr disable $vmid-0
+        until_true device 2 vm-$vmid-disk-0
+        qemu-io -f raw -t none -c "write -q -P 9 1M 64k" "$(device 2 vm-$vmid-disk-0)"
+        on 1 pvecm cfg mv nodes/hp1/qemu-server/$vmid.conf nodes/hp2/qemu-server/$vmid.conf
+    done
+    on 2 qm clone 120 123 --full
+    holds 2 vm-123-disk-0 0 1M
+    on 2 qm disk move 121 scsi0 local --format raw
+    qemu-io -r -f raw -c "read -q -P 0 1M 64k" "$nodes/hp2/var/lib/vz/images/121/vm-121-disk-0.raw"
+    on 2 vzdump 122 --storage local
+    holds 2 vm-122-disk-0 0 1M
+}
+
 # A merge of the config store undoes a takeover, and a volume disappears from the source. Neither costs the only copy of a write.
 undone() {
     local disk=vm-108-disk-0 record=priv/quorate/replication/scheduled/108.json

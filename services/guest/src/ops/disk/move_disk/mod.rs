@@ -51,6 +51,7 @@ pub(crate) async fn move_disk(
     super::templates::wait_for_renames(guests, vmid).await?;
     let guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = load_for_change(guests, vmid, kind, &request.digest, false).await?;
+    crate::replication::scheduled::before_start(guests, vmid).await?;
     let (old, plan) =
         plan_move(guests, vmid, &loaded, request).await.map_err(Error::about_key(&request.disk))?;
     let moved = async {
