@@ -145,6 +145,18 @@ class OneHost(Lab):
         self.addCleanup(self.sh, "pvesm remove gone")
         self.assertIn("the volume group 'absent' does not exist", self.failure("pvesm list gone"))
 
+    def test_a_guest_without_a_lock_has_its_host_load_and_arm_softdog(self):
+        self.sh("systemctl restart quorate-had; modprobe -r softdog; truncate -s 1M /root/san")
+        device = self.sh("losetup --find --show /root/san").strip()
+        self.addCleanup(self.sh, f"losetup -d {device}")
+        self.sh(f"qm create 100 --memory 128 --vga none --virtio0 {device},shared=1")
+        self.addCleanup(self.host.wait_for, "qm stop 100; qm destroy 100")
+        self.sh("ha-manager add vm:100")
+        self.addCleanup(self.sh, "ha-manager remove vm:100")
+        self.host.wait_for("qm status 100 | grep running && grep -x 'watched: vm:100' /run/quorate/ha-lease")
+        softdog = "cd $(dirname $(grep -l Software /sys/class/watchdog/*/identity)); cat state timeout"
+        self.assertEqual(self.sh(softdog).split(), ["active", "10"])
+
     def test_softdog_is_selected_although_the_chipset_has_the_first_watchdog(self):
         self.sh("modprobe softdog; echo 'watchdog = \"softdog\"' >>/etc/quorate/node.toml")
         self.addCleanup(self.sh, "sed -i /^watchdog/d /etc/quorate/node.toml; systemctl restart quorate-had")

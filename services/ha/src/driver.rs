@@ -12,10 +12,10 @@ use std::{
 
 use ha_core::{
     Agent, Edit, File, Files, Moment, Sid,
-    agent::{Fencing, Output, WriteResult},
+    agent::{Deferral, Fencing, Output, WriteResult},
     manager::Absent,
     model::Inventory,
-    status::{Mode, agent_path},
+    status::{Mode, MountProtection, agent_path},
     times,
 };
 use quorate_daemon::{
@@ -38,10 +38,11 @@ use crate::{
     lease_file::LeaseFile,
     metrics::HaMetrics,
     mirror::Snapshot,
-    processes::Processes,
+    processes::{Guest, Processes},
     shutdown::{ANNOUNCE_TIMEOUT, Intent, Shutdown},
     store::Store,
     voters::LeaseVoters,
+    watchdog,
 };
 
 /// Delay after a failed renewal.
@@ -53,8 +54,7 @@ const COMPLETIONS_MAX: usize = 1024;
 pub(crate) struct Inputs {
     pub(crate) root: Root,
     pub(crate) name: String,
-    /// The time that the watchdog needs after the lease's expiry; zero without one.
-    pub(crate) fence_delay: Duration,
+    pub(crate) watchdog: watchdog::Link,
     pub(crate) metrics: HaMetrics,
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
     /// See [`crate::mirror::Outputs::agent_changes`].
@@ -124,6 +124,10 @@ struct Driver {
     inventory: Inventory,
     /// The VMIDs that it pins.
     pinned: BTreeSet<u32>,
+    /// The VMIDs that it pins only without a watchdog.
+    unlocked: BTreeSet<u32>,
+    /// The guests that would be `unprotected` without a watchdog.
+    at_risk: BTreeSet<Sid>,
     /// The guests that are pinned too: see [`fencing::unprotected`].
     unprotected: BTreeSet<Sid>,
     /// The guests whose start is in flight.
@@ -147,8 +151,7 @@ impl Driver {
         let lease = LeaseFile::new(&inputs.root);
         // The lease does not record why a guest is exempt. The first round drops those that are known to be safe.
         let unprotected = previous.exempt.clone();
-        let mut agent = Agent::new(&inputs.name, times::LEASE, previous);
-        agent.set_fence_delay(inputs.fence_delay);
+        let agent = Agent::new(&inputs.name, times::LEASE, previous);
         let (completion_sender, completions) = mpsc::channel(COMPLETIONS_MAX);
         Self {
             store: Store::new(&inputs.root),
@@ -162,6 +165,8 @@ impl Driver {
             files: Files::default(),
             inventory: Inventory::default(),
             pinned: BTreeSet::new(),
+            unlocked: BTreeSet::new(),
+            at_risk: BTreeSet::new(),
             unprotected,
             starts: BTreeSet::new(),
             failed_renewals: 0,
@@ -226,6 +231,7 @@ impl Driver {
                 Ok(()) = self.inputs.changes.changed() => {}
                 Ok(()) = self.inputs.clusters.changed() => {}
                 Ok(()) = self.inputs.processes.changed() => {}
+                Ok(()) = self.inputs.watchdog.delay.changed() => {}
                 Ok(()) = intents.changed() => {
                     let intent = *intents.borrow();
                     self.agent.set_leaving(intent.leaving);
@@ -291,10 +297,12 @@ impl Driver {
             self.lifetime = lifetime;
             self.agent.set_quorum(now, quorum);
             self.agent.set_unsynced(unsynced);
-            let has_watchdog = !self.inputs.fence_delay.is_zero();
+            let delay = *self.inputs.watchdog.delay.borrow_and_update();
+            let has_watchdog = !delay.is_zero();
             if snapshot.is_current && !files.is_empty() && self.inventory != inventory {
                 self.inventory = inventory;
-                self.pinned = self.inventory.pinned(&self.inputs.name, has_watchdog);
+                self.pinned = self.inventory.pinned(&self.inputs.name, true);
+                self.unlocked = &self.inventory.pinned(&self.inputs.name, false) - &self.pinned;
             }
             fencing::drop_accepted_risks(&mut processes, &self.inventory);
             // A start relies on any exemption that it finds in the local lease, possibly before its report has arrived here.
@@ -302,9 +310,13 @@ impl Driver {
             let is_held = |sid: Sid| {
                 self.starts.contains(&sid) || files.lease_holder(sid) == Some(self.inputs.name.as_str())
             };
+            self.at_risk =
+                fencing::unprotected(&processes, false, &(&self.at_risk | &self.unprotected), is_held);
             self.unprotected = fencing::unprotected(&processes, has_watchdog, &self.unprotected, is_held);
             let unprotected = self.unprotected.iter().map(|sid| sid.vmid());
-            self.agent.set_pinned(unprotected.chain(self.pinned.iter().copied()).collect());
+            let pinned = self.pinned.iter().chain(self.unlocked.iter().filter(|_| !has_watchdog));
+            self.agent.set_pinned(unprotected.chain(pinned.copied()).collect());
+            self.defer(&processes, delay);
             self.agent.set_protection(fencing::protection(&processes, has_watchdog));
             self.agent.set_suspension(
                 fencing::unsuspendable(&processes, has_watchdog),
@@ -318,6 +330,26 @@ impl Driver {
         }
         self.inputs.metrics.lease(self.agent.lease().left(now), lifetime.unwrap_or(times::LEASE));
         self.agent.next_deadline(now)
+    }
+
+    /// Passes on the guests that need a longer lease or a watchdog. `delay` is that of the watchdog.
+    fn defer(&mut self, guests: &BTreeMap<Sid, Guest>, delay: Duration) {
+        let link = &self.inputs.watchdog;
+        let needs_watchdog = self.agent.lease().guarded.iter().any(|sid| {
+            let is_reported =
+                guests.get(sid).is_some_and(|it| it.protection == Some(MountProtection::Missing));
+            self.unlocked.contains(&sid.vmid()) || (is_reported && !self.pinned.contains(&sid.vmid()))
+        });
+        link.demand.send_if_modified(|known| std::mem::replace(known, needs_watchdog) != needs_watchdog);
+        let unsuspendable =
+            guests.iter().filter(|(_, guest)| !guest.kill_reason.is_empty()).map(|(sid, _)| sid);
+        let vmids =
+            unsuspendable.chain(&self.at_risk).map(|sid| sid.vmid()).chain(self.unlocked.iter().copied());
+        let lifetime = self.inventory.datacenter().ha_lease().unwrap_or(times::DEFERRED_LEASE);
+        let (common_delay, reset_delay) =
+            if link.is_on_demand { (Duration::ZERO, delay) } else { (delay, Duration::ZERO) };
+        self.agent.set_fence_delay(common_delay);
+        self.agent.set_deferral(Deferral { vmids: vmids.collect(), lifetime, reset_delay });
     }
 
     fn execute(&mut self, outputs: Vec<Output>) {

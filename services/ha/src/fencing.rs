@@ -93,7 +93,7 @@ pub(crate) fn unprotected(
 /// Why a guest is exempt, if its volumes are the cause. `cause` is from [`unsuspendable`].
 fn unprotected_cause(protection: MountProtection, cause: Option<&str>) -> Option<String> {
     match (protection, cause) {
-        (MountProtection::Enabled, _) => None,
+        (MountProtection::Enabled | MountProtection::Deferred, _) => None,
         (MountProtection::Missing, Some(cause)) => {
             Some(format!("a failover could damage its volumes: {cause}"))
         }
@@ -128,7 +128,8 @@ pub(crate) fn unlocked_warning(sid: Sid, config: &VmConfig, storages: &StorageCo
 /// The warning for a guest whose volume `key` has no lock.
 pub(crate) fn watchdog_warning(sid: Sid, key: &str) -> String {
     format!(
-        "HA does not recover {sid} from a node without a watchdog, because {key} has no lock between hosts{WATCHDOG_REMEDY}"
+        "HA does not recover {sid} from a node without a watchdog, because {key} has no lock between hosts; by default, \
+         its host arms softdog, which resets that host if the guest's writes hang when its lease ends"
     )
 }
 

@@ -110,7 +110,9 @@ fn obstacle(view: &StatusView, sid: Sid) -> Option<(String, String)> {
         || !view.cluster.nodes.contains(node);
     match service.state {
         State::Recovery => unrecovered("remove the cause on another node"),
-        State::Fence if needs_operator => {
+        State::Fence
+            if needs_operator && !files.agent(node).is_some_and(|(agent, _)| agent.is_unfenced(sid)) =>
+        {
             unrecovered("power it off and confirm that as 'ha-manager status' describes")
         }
         State::Stopped if !cause.is_empty() => unstarted(cause),

@@ -141,7 +141,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     health.set("quorate.ha.v1.MaintenanceService", true).await;
     health.set("quorate.ha.v1.MoverService", true).await;
     health.set("quorate.ha.v1.PlacementService", true).await;
-    let watchdog = watchdog::Watchdog::attach(&daemon).await?;
+    let (watchdog, watchdog_link) = watchdog::Watchdog::attach(&daemon).await?;
     let (root, name) = (daemon.root.clone(), daemon.node.name.to_string());
     let metrics = daemon.metrics.register(metrics::HaMetrics::register);
     let planner = planner::Planner {
@@ -161,11 +161,10 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         metrics: daemon.metrics.register(maintenance::Metrics::register),
         snapshots: snapshots.clone(),
     };
-    let fence_delay = watchdog.fence_delay();
     let inputs = driver::Inputs {
         root: root.clone(),
         name: name.clone(),
-        fence_delay,
+        watchdog: watchdog_link,
         metrics,
         snapshots,
         changes: agent_changes,

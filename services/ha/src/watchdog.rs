@@ -1,9 +1,11 @@
 //! Starts and supervises the feeder of the node's watchdog, `quorate-guard --watchdog`.
 //!
 //! had never opens the device. The feeder outlives it, and lets the watchdog reset the host only if a guarded guest survives its
-//! lease. That takes up to [`Watchdog::fence_delay`], which the agent adds to each lease that it announces.
+//! lease. That takes up to the [`fence_delay`], which the agent adds to the lease that it announces. By default, a host arms
+//! softdog when the first of its guests needs a watchdog.
 
 mod select;
+mod softdog;
 
 use std::{
     io,
@@ -13,12 +15,17 @@ use std::{
     time::Duration,
 };
 
-use quorate_daemon::{Daemon, Root, telemetry::chain};
+use quorate_daemon::{
+    Daemon, Root,
+    node::{WatchdogChoice, WatchdogDevice},
+    telemetry::chain,
+};
 use quorate_formats::ha::watchdog::{Greeting, RELEASE, SOCKET};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::UnixStream,
     process::Command,
+    sync::watch,
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
@@ -33,6 +40,8 @@ const GREETING_MAX: u64 = 8192;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between attempts to replace a feeder, well below the shortest timeout of a watchdog.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between attempts to arm softdog.
+const ARM_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Why the watchdog cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -56,9 +65,32 @@ pub(crate) enum WatchdogError {
         /// The cause and the remedy.
         reason: String,
     },
+    /// `modprobe` has failed.
+    #[error(
+        "cannot load the kernel module softdog; install kmod and the kernel's modules, or set 'watchdog' in node.toml"
+    )]
+    Module(#[source] io::Error),
     /// A new feeder reports a timeout that the announced leases do not cover.
     #[error("the watchdog's timeout has grown to {} s; had must restart to announce it", .0.as_secs())]
     TimeoutGrew(Duration),
+}
+
+/// The longest time from the end of a lease until the reset; zero while no watchdog is armed.
+///
+/// Two timeouts, because the kernel feeds the device once more if the feeder is killed while a reset is due. That cannot
+/// repeat: no new feeder opens the device while the guest survives.
+fn fence_delay(feeder: Option<&Feeder>) -> Duration {
+    feeder.map_or(Duration::ZERO, |feeder| feeder.timeout * 2)
+}
+
+/// The agent's end of the connection to the [`Watchdog`].
+pub(crate) struct Link {
+    /// The [`fence_delay`]. It changes at most once, from zero.
+    pub(crate) delay: watch::Receiver<Duration>,
+    /// Only the guests that need the watchdog wait for it.
+    pub(crate) is_on_demand: bool,
+    /// Whether a guest of this node needs one.
+    pub(crate) demand: watch::Sender<bool>,
 }
 
 /// The node's watchdog, if it has one.
@@ -66,6 +98,9 @@ pub(crate) enum WatchdogError {
 pub(crate) struct Watchdog {
     root: Root,
     feeder: Option<Feeder>,
+    delay: watch::Sender<Duration>,
+    /// `None` unless softdog is armed on demand.
+    demand: Option<watch::Receiver<bool>>,
 }
 
 impl Watchdog {
@@ -73,54 +108,77 @@ impl Watchdog {
     ///
     /// # Errors
     /// [`WatchdogError`].
-    pub(crate) async fn attach(daemon: &Daemon) -> Result<Self, WatchdogError> {
-        let select = |device| select::path(device, Path::new(select::CLASS));
-        let path = daemon.node.watchdog.as_ref().map(select).transpose()?;
-        let (root, wanted) = (daemon.root.clone(), path.as_deref());
+    pub(crate) async fn attach(daemon: &Daemon) -> Result<(Self, Link), WatchdogError> {
+        let root = daemon.root.clone();
+        let default = if softdog::is_host(&root) { WatchdogChoice::Auto } else { WatchdogChoice::Off };
+        let choice = daemon.node.watchdog.clone().unwrap_or(default);
+        let path = match &choice {
+            WatchdogChoice::Auto => softdog::find().ok(),
+            WatchdogChoice::Off => None,
+            WatchdogChoice::Always(device) if *device == WatchdogDevice::softdog() => {
+                Some(softdog::load(&root).await?)
+            }
+            WatchdogChoice::Always(device) => Some(select::path(device, Path::new(select::CLASS))?),
+        };
+        let (wanted, is_on_demand) = (path.as_deref(), choice == WatchdogChoice::Auto);
         let mut feeder = Feeder::connect(&root, wanted.unwrap_or(Path::new("/dev/watchdog"))).await?;
         if let Some(old) = feeder.as_mut().filter(|old| Some(old.device.as_path()) != wanted)
             && old.release().await
         {
             feeder = None;
         }
-        if let (None, Some(device)) = (&feeder, wanted) {
+        if let (None, Some(device), false) = (&feeder, wanted, is_on_demand) {
             feeder = Some(Feeder::spawn(&root, device).await?);
         }
-        if let Some(Feeder { device, timeout, .. }) = &feeder {
-            let (device, seconds) = (device.display(), timeout.as_secs());
-            tracing::info!(%device, seconds, "watchdog armed; it resets this node if HA guests outlive the lease");
-        } else {
+        if feeder.is_none() {
             // guestd and the guards would take the socket of a killed feeder for an armed watchdog.
             match std::fs::remove_file(root.run_dir().join(SOCKET)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
                 _ => {}
             }
         }
-        Ok(Self { root, feeder })
+        let (delay_sender, delay) = watch::channel(fence_delay(feeder.as_ref()));
+        let (demand, demands) = watch::channel(false);
+        let watchdog = Self { root, feeder, delay: delay_sender, demand: is_on_demand.then_some(demands) };
+        Ok((watchdog, Link { delay, is_on_demand, demand }))
     }
 
-    /// The longest time from the end of a lease until the reset; zero without a watchdog.
-    ///
-    /// Two timeouts, because the kernel feeds the device once more if the feeder is killed while a reset is due. That cannot
-    /// repeat: no new feeder opens the device while the guest survives.
-    pub(crate) fn fence_delay(&self) -> Duration {
-        self.timeout() * 2
+    /// Waits until a feeder runs. Meanwhile, the guests that need one are exempt.
+    async fn armed(&mut self) -> Feeder {
+        if let Some(feeder) = self.feeder.take() {
+            return feeder;
+        }
+        let mut logged = String::new();
+        while let Some(demand) = &mut self.demand
+            && demand.wait_for(|is_needed| *is_needed).await.is_ok()
+        {
+            let attempt = async { Feeder::spawn(&self.root, &softdog::load(&self.root).await?).await };
+            match attempt.await.map_err(|error| chain(&error)) {
+                Ok(feeder) => return feeder,
+                Err(error) if error == logged => {}
+                Err(error) => {
+                    tracing::error!(
+                        error,
+                        "cannot arm softdog, so HA does not recover the guests that need a watchdog"
+                    );
+                    logged = error;
+                }
+            }
+            tokio::time::sleep(ARM_INTERVAL).await;
+        }
+        std::future::pending().await
     }
 
-    fn timeout(&self) -> Duration {
-        self.feeder.as_ref().map_or(Duration::ZERO, |feeder| feeder.timeout)
-    }
-
-    /// Replaces a feeder that dies, before the watchdog expires. Runs until `shutdown`.
+    /// Arms the watchdog when it is needed, and replaces a feeder that dies before the watchdog expires. Runs until `shutdown`.
     ///
     /// # Errors
     /// [`WatchdogError::TimeoutGrew`].
-    pub(crate) async fn run(self, shutdown: CancellationToken) -> Result<(), WatchdogError> {
-        let (announced, installed) = (self.timeout(), std::env::current_exe().ok().map(Installed::at));
-        let Some(mut feeder) = self.feeder else {
-            shutdown.cancelled().await;
-            return Ok(());
-        };
+    pub(crate) async fn run(mut self, shutdown: CancellationToken) -> Result<(), WatchdogError> {
+        let installed = std::env::current_exe().ok().map(Installed::at);
+        let Some(mut feeder) = shutdown.run_until_cancelled(self.armed()).await else { return Ok(()) };
+        let (announced, seconds) = (feeder.timeout, feeder.timeout.as_secs());
+        tracing::info!(device = %feeder.device.display(), seconds, "watchdog armed; it resets this node if HA guests outlive the lease");
+        self.delay.send_replace(fence_delay(Some(&feeder)));
         while shutdown.run_until_cancelled(feeder.exited()).await.is_some() {
             tracing::warn!("the watchdog's feeder has died; replacing it");
             let Some(new) = shutdown.run_until_cancelled(replace(&self.root, &feeder.device)).await else {
@@ -288,19 +346,17 @@ mod tests {
         std::fs::create_dir_all(daemon.root.run_dir()).unwrap();
         let socket = daemon.root.run_dir().join(SOCKET);
         drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
-        assert_eq!(Watchdog::attach(&daemon).await.unwrap().fence_delay(), Duration::ZERO);
+        let (_, link) = Watchdog::attach(&daemon).await.unwrap();
+        assert_eq!(*link.delay.borrow(), Duration::ZERO);
+        assert!(!link.is_on_demand, "a node below --root never arms the host's watchdog by default");
         assert!(!socket.exists());
     }
 
     #[tokio::test]
     async fn the_fence_delay_covers_a_feeder_that_is_killed_just_before_the_reset() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut watchdog = Watchdog { root: Root::new(directory.path()), feeder: None };
-        assert_eq!(watchdog.fence_delay(), Duration::ZERO);
-
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         theirs.write_all(b"armed 10 /dev/watchdog\n").await.unwrap();
-        watchdog.feeder = Feeder::greeted(ours, Path::new("/dev/watchdog")).await.unwrap();
-        assert_eq!(watchdog.fence_delay(), Duration::from_secs(20));
+        let feeder = Feeder::greeted(ours, Path::new("/dev/watchdog")).await.unwrap();
+        assert_eq!(fence_delay(feeder.as_ref()), Duration::from_secs(20));
     }
 }

@@ -35,6 +35,22 @@ fn guestd_survives_an_oom_kill_and_stops_between_had_and_lxcfs() {
 }
 
 #[test]
+fn had_can_load_and_open_softdog_and_see_that_it_runs_on_a_host() {
+    let unit = read("systemd/quorate-had.service");
+    for key in [
+        "ProtectKernelModules",
+        "CapabilityBoundingSet",
+        "SystemCallFilter",
+        "PrivateDevices",
+        "DevicePolicy",
+        "PrivatePIDs",
+        "User",
+    ] {
+        assert!(!unit.contains(&format!("\n{key}=")), "{key}");
+    }
+}
+
+#[test]
 fn a_repeated_shutdown_step_has_the_sandbox_and_the_dependencies_of_had() {
     let (had, fallback) = (read("systemd/quorate-had.service"), read("systemd/quorate-ha-shutdown.service"));
     let sandbox = had

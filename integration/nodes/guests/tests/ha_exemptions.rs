@@ -317,6 +317,19 @@ async fn a_vm_with_only_shared_host_paths_is_killed_as_the_status_has_announced(
     ha(node, &["add", "100"]).await;
     shows(node, &["vm:100: killed instead of suspended", "paths of the host", "add a writable volume"]).await;
 
+    // By default, it gets a minute. A configured lease applies to it too.
+    let has_grace = async |expected: bool| {
+        let lease = lease(node);
+        if (lease.deferred.len() == 1 && lease.grace.as_secs() > 30) == expected {
+            Ok(())
+        } else {
+            Err(lease.print())
+        }
+    };
+    wait::until("it has a grace", async || has_grace(true).await).await;
+    cli::put(node, "datacenter.cfg", "ha: lease=10\n").await;
+    wait::until("the grace is withdrawn", async || has_grace(false).await).await;
+
     stop(node, "membershipd").await;
     status_is(node, "100", "stopped").await;
     restart(node);
@@ -370,6 +383,67 @@ async fn a_vm_is_exempt_while_a_shared_directory_has_no_locks_between_hosts() {
     })
     .await;
     counted(other, "100", 3).await;
+}
+
+/// Gives a node `watchdog = "auto"`, and a softdog whose device is `/dev/null`. Only its mount namespace has that sysfs entry.
+async fn add_false_softdog(node: &Node) {
+    let had = node.pid("had").expect("it runs");
+    let script = format!(
+        r#"cd "$0"; mkdir -p class/null; echo 5 >class/null/timeout; echo 'Software Watchdog' >class/null/identity
+        test "$(readlink /proc/{had}/ns/mnt)" != "$(readlink /proc/{}/ns/mnt)"
+        nsenter -t {had} -m mount --bind "$PWD/class" /sys/class/watchdog
+        sed -i "1i watchdog = 'auto'" etc/quorate/node.toml"#,
+        std::process::id()
+    );
+    run_ok(node, "sh", &["-ec", &script, &node.root().as_path().to_string_lossy()]).await;
+    node.kill(Some("had")).await.expect("it runs");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for a deferred failover"]
+async fn long_a_node_arms_softdog_for_a_vm_without_locks_and_only_that_vm_waits_for_it() {
+    if !can_mount_views() || !cluster_tests::networks::possible() {
+        return;
+    }
+    let lab = Lab::cluster_apart(3).await;
+    let (other, node) = (lab.node(1), lab.node(3));
+    fs::create_dir_all(node.root().as_path().join("var/lib/vz")).unwrap();
+    cli::put(node, "storage.cfg", SHARED).await;
+    add_false_softdog(node).await;
+    protect(node).await;
+    qm_line(node, &format!("create 101 {SMALL} --start 1")).await;
+    ha(node, &["add", "101"]).await;
+    shows(other, &["vm:101 (hp3, started)"]).await;
+    assert!(!node.root().run_dir().join("ha-watchdog").exists(), "no guest needs a watchdog");
+
+    // The configuration alone shows that this disk has no lock.
+    let config = cli::pvecm(node, &["cfg", "get", "nodes/hp3/qemu-server/100.conf"]).await.out;
+    cli::put(node, "nodes/hp3/qemu-server/100.conf", &format!("{config}scsi1: /dev/null,shared=1\n")).await;
+    wait::until("only VM 100 waits for the watchdog", async || {
+        let lease = lease(node);
+        let is_watched = lease.watched.iter().map(|sid| sid.vmid()).eq([100]) && lease.exempt.is_empty();
+        if is_watched { Ok(()) } else { Err(lease.print()) }
+    })
+    .await;
+
+    let end = lease(node).until;
+    node.kill(None).await.expect("the node runs");
+    let has_left = async |vmid: &str| {
+        let path = format!("nodes/hp3/qemu-server/{vmid}.conf");
+        (cli::pvecm(other, &["cfg", "get", &path]).await.code != Some(0)).then_some(()).ok_or("it is on hp3")
+    };
+    wait::until("VM 101 is recovered", async || has_left("101").await).await;
+    // The grace of 50 s, and two timeouts.
+    let due = end + Duration::from_secs(60);
+    while since_boot() < due {
+        assert!(
+            has_left("100").await.is_err(),
+            "VM 100 was recovered {:?} early",
+            due.saturating_sub(since_boot())
+        );
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+    wait::until("VM 100 is recovered", async || has_left("100").await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -53,7 +53,7 @@ pub(super) fn of_watchdogs(status: &ha::GetStatusResponse) -> Vec<Finding> {
         }
     }
     let risk = "not recovered automatically, because late writes could damage a volume after a failover (see 'ha-manager status')";
-    let remedy = "load a watchdog driver such as softdog, set 'watchdog' in /etc/quorate/node.toml, and restart quorate-had; or use a storage with locks";
+    let remedy = "see the log of quorate-had for why softdog is not armed, or set 'watchdog' in /etc/quorate/node.toml and restart quorate-had; or use a storage with locks";
     nodes
         .into_iter()
         .map(|(node, sids)| {

@@ -59,7 +59,7 @@ async fn correct_stored(guests: &Guests, starting: Option<Vmid>) -> Result<(), E
         attempt += 1;
         let Some(file) = guests.store.get(&path).await? else { return Ok(()) };
         let stored = status::parse::<AgentStatus>(&file.text()).unwrap_or_default();
-        if stored.guarded.is_empty() {
+        if stored.guarded.is_empty() && stored.unfenced.is_empty() {
             return Ok(());
         }
         // After the file: within one history, the local lease then exceeds it only if a later renewal makes the write fail.
@@ -87,8 +87,13 @@ fn corrected(
     now: Duration,
 ) -> AgentStatus {
     let (mut agent, left) = (stored.clone(), lease.left(now));
-    agent.guarded.retain(|sid| !lease.exempt.contains(sid) && !unguarded.contains(sid));
-    if agent.state == AgentState::Active && !agent.guarded.is_empty() && left > agent.lifetime() {
+    for claimed in [&mut agent.guarded, &mut agent.unfenced] {
+        claimed.retain(|sid| !lease.exempt.contains(sid) && !unguarded.contains(sid));
+    }
+    if stored.state == AgentState::Active {
+        agent.guarded.retain(|sid| !lease.deferred.contains(sid) || stored.is_deferred(*sid));
+    }
+    if agent.state == AgentState::Active && !agent.guarded.is_empty() && left > agent.base_lifetime() {
         // The sum keeps the watchdog's delay, which is a part of the stored lifetime.
         agent.lifetime_ms = (agent.lifetime() + left).as_millis().try_into().unwrap_or(u64::MAX);
     }
@@ -98,6 +103,16 @@ fn corrected(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restored_renewal_does_not_claim_a_guest_that_has_got_a_grace_since() {
+        let guarded: BTreeSet<Sid> = ["100".parse().unwrap()].into();
+        let lease = LocalLease { deferred: guarded.clone(), ..LocalLease::default() };
+        let mut stored = AgentStatus { state: AgentState::Active, guarded, ..AgentStatus::default() };
+        assert!(corrected(&stored, &lease, &BTreeSet::new(), Duration::ZERO).guarded.is_empty());
+        stored.protection.insert(status::MountProtection::Deferred, [100].into());
+        assert_eq!(corrected(&stored, &lease, &BTreeSet::new(), Duration::ZERO), stored);
+    }
 
     #[test]
     fn a_restored_renewal_is_corrected_once_for_each_kind_of_extension() {

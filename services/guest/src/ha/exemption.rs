@@ -36,21 +36,31 @@ impl<'a> Admission<'a> {
             peer => risk.or(peer),
         };
         let Some(cause) = cause else { return Ok(false) };
-        self.wait_for_exemption(cause).await.map(|()| true)
+        self.wait_until(cause, || self.is_exempt()).await.map(|()| true)
     }
 
     /// Waits until a VM may start. It writes nothing before it has a guard, so a watchdog covers it throughout.
     pub(crate) async fn wait_as_vm(&self, risk: Option<&String>) -> Result<(), Error> {
-        let Some(cause) = risk.filter(|_| !has_watchdog(self.guests)) else { return Ok(()) };
-        self.wait_for_exemption(cause.clone()).await
+        let Some(cause) = risk.filter(|_| !self.is_watched()) else { return Ok(()) };
+        self.wait_until(cause.clone(), || self.is_exempt() || self.is_watched()).await
     }
 
-    async fn wait_for_exemption(&self, cause: String) -> Result<(), Error> {
+    fn is_exempt(&self) -> bool {
+        local_lease(self.guests).exempt.contains(&self.vmid.into())
+    }
+
+    /// Whether a takeover of the guest waits for this node's watchdog.
+    fn is_watched(&self) -> bool {
+        has_watchdog(self.guests) && local_lease(self.guests).watched.contains(&self.vmid.into())
+    }
+
+    /// Reports the risk until the lease covers it.
+    async fn wait_until(&self, cause: String, is_covered: impl Fn() -> bool) -> Result<(), Error> {
         let (guests, vmid) = (self.guests, self.vmid);
         guests.starting_risks.lock().insert(vmid, cause.clone());
         guests.notify_changed(vmid);
         let deadline = Instant::now() + TIMEOUT;
-        while !local_lease(guests).exempt.contains(&vmid.into()) {
+        while !is_covered() {
             if Instant::now() >= deadline {
                 return Err(Error::NotExempt { vmid: vmid.get(), cause });
             }
@@ -81,6 +91,20 @@ mod tests {
         ha::fence::mount_protection,
         testing::{FakeStore, guests},
     };
+
+    #[tokio::test]
+    async fn a_vm_relies_on_a_watchdog_only_once_its_takeover_waits_for_that() {
+        let (_root, guests) = guests("hp1", &FakeStore::default());
+        let (vmid, run_dir) = (Vmid::try_from(100).unwrap(), guests.root.run_dir());
+        let (admission, risk) = (Admission::new(&guests, vmid), "scsi0 is on NFS 3".to_owned());
+        fs::write(run_dir.join(watchdog::SOCKET), "").unwrap();
+        let mut admitted = pin!(admission.wait_as_vm(Some(&risk)));
+        assert!(admitted.as_mut().now_or_never().is_none());
+
+        let lease = LocalLease { epoch: 1, watched: [vmid.into()].into(), ..LocalLease::default() };
+        fs::write(run_dir.join(LocalLease::FILE), lease.print()).unwrap();
+        admitted.await.unwrap();
+    }
 
     #[tokio::test]
     async fn only_a_start_that_a_takeover_could_damage_waits_for_its_exemption() {

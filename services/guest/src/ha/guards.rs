@@ -60,7 +60,7 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
     let (mut files, mut sound) = (ConfigFiles::new(&guests), SoundGuards::default());
     let mut was_revocable = false;
     let (mut turn, mut at_risk) = (0, BTreeSet::new());
-    let mut examiner = Examiner::default();
+    let (mut examiner, mut had_watchdog) = (Examiner::default(), super::has_watchdog(&guests));
     let mut is_first = true;
     while std::mem::take(&mut is_first)
         || shutdown.run_until_cancelled(files.watch_until(tick(CHECK_INTERVAL))).await.is_some()
@@ -80,6 +80,11 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
         }
         let mut lease = super::local_lease(&guests);
         let kill_reasons_changed = std::mem::replace(&mut was_revocable, lease.revocable) != lease.revocable;
+        // The watchdog is a part of each guest's status.
+        let has_watchdog = super::has_watchdog(&guests);
+        if std::mem::replace(&mut had_watchdog, has_watchdog) != has_watchdog {
+            vmids.iter().for_each(|vmid| guests.notify_changed(*vmid));
+        }
         turn = (turn + 1) % CHECKS_PER_LISTING;
         for vmid in guests.vmids_with_process() {
             let has_new_risk = vmid.get() % CHECKS_PER_LISTING == turn

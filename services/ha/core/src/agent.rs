@@ -3,6 +3,7 @@
 //! Call [`Agent::round`] on every change, after every result, and at [`Agent::next_deadline`]. Execute its outputs in
 //! order, and report their results to the methods that [`Output`] names, however late.
 
+mod deferral;
 mod expiry;
 mod lease;
 mod merge;
@@ -14,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+pub use self::{deferral::Deferral, expiry::Fencing, merge::Quorum, returned::REPLICA_REMEDY};
 use self::{
     expiry::Expiry,
     lease::{Guests, Renewal},
@@ -21,7 +23,6 @@ use self::{
     peer::Peer,
     returned::Returned,
 };
-pub use self::{expiry::Fencing, merge::Quorum, returned::REPLICA_REMEDY};
 use crate::{
     files::{Edit, Files},
     local_lease::LocalLease,
@@ -84,6 +85,7 @@ pub struct Agent {
     extra_lifetime: Duration,
     /// The time that a watchdog needs after the lease's expiry to reset the node.
     fence_delay: Duration,
+    deferral: Deferral,
     /// See [`next_renewal`].
     clock_offset: Option<Duration>,
     mode: Mode,
@@ -141,6 +143,7 @@ impl Agent {
             lifetime,
             extra_lifetime: Duration::ZERO,
             fence_delay: Duration::ZERO,
+            deferral: Deferral::default(),
             clock_offset: None,
             mode: Mode::Active,
             leaving: false,
@@ -505,8 +508,9 @@ impl Agent {
             State::Migrate if runs || is_off => {
                 let target = service.target.clone().unwrap_or_default();
                 // The target's lease must cover the guest before it arrives.
-                let target_is_ready =
-                    files.agent(&target).is_some_and(|(agent, _)| agent.guarded.contains(&sid));
+                let target_is_ready = files
+                    .agent(&target)
+                    .is_some_and(|(agent, _)| agent.guarded.contains(&sid) || agent.exempt.contains(&sid));
                 // migrationd shuts a container down itself, after its checks.
                 let stops_first = runs && service.is_offline() && !sid.is_container();
                 return target_is_ready.then_some(if stops_first {

@@ -15,6 +15,8 @@ pub use quorate_formats::ha::local_lease::{LEASE_MAX, Moment, RESTART};
 
 /// Minimum lease lifetime. None of a node's guarded guests runs after its lease has expired.
 pub const LEASE: Duration = quorate_formats::ha::local_lease::LEASE_MIN;
+/// The lease of a guest that an expiry would kill, unless datacenter.cfg sets a lease. It outlasts the restart of a switch port.
+pub const DEFERRED_LEASE: Duration = Duration::from_secs(60);
 /// Interval between lease renewals.
 pub const RENEW: Duration = Duration::from_secs(2);
 /// See [`renewal_sync_timeout`].
@@ -107,6 +109,12 @@ pub fn device_delay(timeout: Duration, sync_timeout: Option<Duration>) -> Durati
 #[must_use]
 pub fn takeover(lease: Duration) -> Duration {
     lease + MARGIN + Duration::from_secs(lease.as_secs() / 100)
+}
+
+/// The time from a fence until its deferred guests may start elsewhere. The fence has followed the margin.
+#[must_use]
+pub fn deferred_takeover(deferral: Duration) -> Duration {
+    deferral + deferral / 50
 }
 
 /// Whether a lease of this length survives an outage of the config store, such as the one after another node's death.

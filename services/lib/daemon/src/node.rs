@@ -10,7 +10,7 @@
 //! mount = false                      # default: true, configd mounts the tree at etc/pve
 //! password_join = false              # default: true, a node may join with this host's root password
 //! guest_memory_mib = 245760          # default: the RAM minus a reserve for the host
-//! watchdog = "softdog"               # default: none, had resets no node
+//! watchdog = "none"                  # default: "auto" on a host, "none" in a container or below --root
 //! update_command = "apt-get -y upgrade" # default: none; see `UpdateConfig` for related keys
 //! ```
 //!
@@ -61,11 +61,32 @@ pub struct NodeConfig {
     pub password_join: bool,
     /// The memory that plans may assign to guests of this node, in MiB. Default: the RAM minus a reserve for the host.
     pub guest_memory_mib: Option<u32>,
-    /// The hardware watchdog, or softdog's, by which the node is reset if its guests under high availability cannot be ended otherwise.
-    /// Default: none. Who opens it must go on, or the machine is reset.
-    pub watchdog: Option<WatchdogDevice>,
+    /// The watchdog that resets the node if its HA guests cannot be fenced otherwise. The default depends on whether the node
+    /// has its kernel to itself.
+    pub watchdog: Option<WatchdogChoice>,
     /// How a rolling update treats this node.
     pub update: UpdateConfig,
+}
+
+/// Whether and when a node arms a watchdog.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WatchdogChoice {
+    /// It arms softdog once a guest needs a watchdog, and only the failover of such guests waits for it.
+    Auto,
+    /// It arms none.
+    Off,
+    /// It always arms this one, and the failover of every guest waits for it.
+    Always(WatchdogDevice),
+}
+
+impl WatchdogChoice {
+    fn parse(text: &str) -> Option<Self> {
+        match text {
+            "auto" => Some(Self::Auto),
+            "none" => Some(Self::Off),
+            _ => WatchdogDevice::parse(text).map(Self::Always),
+        }
+    }
 }
 
 /// How node.toml selects a watchdog.
@@ -78,10 +99,16 @@ pub enum WatchdogDevice {
 }
 
 impl WatchdogDevice {
+    /// The kernel's software watchdog.
+    #[must_use]
+    pub fn softdog() -> Self {
+        Self::Identity("Software Watchdog".to_owned())
+    }
+
     fn parse(text: &str) -> Option<Self> {
         match text.strip_prefix("identity:") {
             Some(identity) => (!identity.is_empty()).then(|| Self::Identity(identity.to_owned())),
-            None if text == "softdog" => Some(Self::Identity("Software Watchdog".to_owned())),
+            None if text == "softdog" => Some(Self::softdog()),
             None => text.starts_with('/').then(|| Self::Path(text.into())),
         }
     }
@@ -303,8 +330,9 @@ impl NodeConfig {
             mib.ok_or_else(|| "expected a whole number of MiB, without a unit".to_owned())
         });
         let watchdog = raw.take("watchdog", |value| {
-            let expected = r#"expected an absolute device path in quotes, "softdog" or "identity:NAME""#;
-            value.as_str().and_then(WatchdogDevice::parse).ok_or_else(|| expected.to_owned())
+            let expected =
+                r#"expected "auto", "none", an absolute device path in quotes, "softdog" or "identity:NAME""#;
+            value.as_str().and_then(WatchdogChoice::parse).ok_or_else(|| expected.to_owned())
         });
         let update = UpdateConfig::take(&mut raw);
         raw.finish(path)?;
@@ -520,9 +548,19 @@ mod tests {
     #[test]
     fn a_watchdog_is_a_path_or_an_identity() {
         let of = |value: &str| parse(&format!("watchdog = '{value}'")).map(|config| config.watchdog.unwrap());
-        assert_eq!(of("/dev/watchdog").unwrap(), WatchdogDevice::Path("/dev/watchdog".into()));
-        assert_eq!(of("softdog").unwrap(), WatchdogDevice::Identity("Software Watchdog".into()));
-        assert_eq!(of("identity:iTCO_wdt").unwrap(), WatchdogDevice::Identity("iTCO_wdt".into()));
+        assert_eq!(
+            of("/dev/watchdog").unwrap(),
+            WatchdogChoice::Always(WatchdogDevice::Path("/dev/watchdog".into()))
+        );
+        assert_eq!([of("auto").unwrap(), of("none").unwrap()], [WatchdogChoice::Auto, WatchdogChoice::Off]);
+        assert_eq!(
+            of("softdog").unwrap(),
+            WatchdogChoice::Always(WatchdogDevice::Identity("Software Watchdog".into()))
+        );
+        assert_eq!(
+            of("identity:iTCO_wdt").unwrap(),
+            WatchdogChoice::Always(WatchdogDevice::Identity("iTCO_wdt".into()))
+        );
         for invalid in ["", "identity:", "watchdog0"] {
             assert!(of(invalid).is_err(), "{invalid}");
         }

@@ -25,6 +25,8 @@ pub(super) struct Expiry {
     /// The guests that depended on the lease in the last round in which it was valid, or at any time since.
     dependent: BTreeSet<Sid>,
     has_expired: bool,
+    /// The dependent guests that still run in their grace after the expiry.
+    in_grace: BTreeSet<Sid>,
     pub(super) killed: BTreeSet<Sid>,
     pub(super) events: BTreeMap<Fencing, BTreeSet<Sid>>,
 }
@@ -45,13 +47,20 @@ impl Expiry {
         let dependent = dependent.map(|(sid, _)| *sid);
         if has_expired {
             self.dependent.extend(dependent);
-            if !had_expired && !self.dependent.is_empty() {
-                self.killed.clear();
-                self.events.insert(Fencing::Fenced, self.dependent.clone());
+            let running =
+                if had_expired { std::mem::take(&mut self.in_grace) } else { self.dependent.clone() };
+            let has_grace = !lease.left_with_grace(now).is_zero();
+            let (in_grace, fenced): (BTreeSet<Sid>, _) =
+                running.into_iter().partition(|sid| has_grace && lease.deferred.contains(sid));
+            self.in_grace = in_grace;
+            if !fenced.is_empty() {
+                self.killed.retain(|_| had_expired);
+                self.events.entry(Fencing::Fenced).or_default().extend(fenced);
             }
             return;
         }
-        let fenced = std::mem::replace(&mut self.dependent, dependent.collect());
+        let fenced = &std::mem::replace(&mut self.dependent, dependent.collect())
+            - &std::mem::take(&mut self.in_grace);
         for sid in fenced.into_iter().filter(|_| had_expired) {
             let event = if processes.contains_key(&sid) {
                 Fencing::Continued

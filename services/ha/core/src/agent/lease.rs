@@ -19,7 +19,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Agent, Fencing, Output, Quorum, WriteResult, peer, returned};
+use super::{Agent, Fencing, Output, Quorum, WriteResult, deferral::Terms, peer, returned};
 use crate::{
     files::{Edit, Files},
     sid::Sid,
@@ -53,6 +53,7 @@ pub(super) struct Renewal {
     lifetime: Duration,
     pub(super) covered: BTreeSet<Sid>,
     dependent: BTreeSet<Sid>,
+    terms: Terms,
     pub(super) status: AgentStatus,
 }
 
@@ -60,10 +61,13 @@ impl Agent {
     /// Ends the local lease if a manager has fenced this node while it still appears valid.
     pub(super) fn notice_fence(&mut self, now: Moment, files: &Files, outputs: &mut Vec<Output>) {
         // After a merge, the fence may have the same version as a discarded renewal.
-        let is_fenced = files.agent(&self.name).is_some_and(|(agent, version)| {
-            agent.state == AgentState::Fenced && version >= self.acknowledged
-        });
-        if is_fenced && !self.lease.left(now).is_zero() {
+        let fence = files
+            .agent(&self.name)
+            .filter(|(agent, version)| agent.state == AgentState::Fenced && *version >= self.acknowledged);
+        let Some((fence, _)) = fence else { return };
+        let covers_deferred = !fence.guarded.is_disjoint(&self.lease.deferred);
+        let left = if covers_deferred { self.lease.left_with_grace(now) } else { self.lease.left(now) };
+        if !left.is_zero() {
             outputs.push(self.end_lease());
         }
     }
@@ -147,8 +151,9 @@ impl Agent {
             }
             _ => (AgentState::Active, self.lifetime + self.extra_lifetime, RENEW),
         };
+        let (fence_delay, _) = self.reset_delays();
         let published = match state {
-            AgentState::Active => lifetime.max(self.lease.left(now)) + self.fence_delay,
+            AgentState::Active => lifetime.max(self.lease.left(now)) + fence_delay,
             _ => lifetime,
         };
         let exempt = self.exempt(now, files, &guests);
@@ -158,6 +163,8 @@ impl Agent {
             leaving: self.leaving,
             timestamp: clock,
             lifetime_ms: published.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX),
+            deferral_ms: None,
+            unfenced: BTreeSet::new(),
             guarded: &guests.covered - &exempt,
             disarmed: files.disarm().is_some() && exempt.is_subset(&self.lease.exempt),
             exempt,
@@ -179,6 +186,7 @@ impl Agent {
         self.peer.publish(&mut status, self.merge.quorum(), self.processes.keys().chain(commands).copied());
         self.returned.publish(&mut status);
         self.shrink(now, files, &mut status);
+        let terms = self.defer(&mut status, lifetime);
         let mut covered = guests.covered;
         covered.retain(|sid| status.guarded.contains(sid) || status.exempt.contains(sid));
         let is_due = self.last.as_ref().is_none_or(|last| {
@@ -190,9 +198,10 @@ impl Agent {
             return;
         }
         let before = self.lease.clone();
-        let end = now + published.saturating_sub(self.fence_delay);
+        let end = now + published.saturating_sub(fence_delay);
         self.lease.until = before.until.min(end);
         self.lease.extended_until = before.extended_until.min(end);
+        self.restrict_deferral(&status, &terms, end);
         self.lease.guarded.extend(&covered);
         self.lease.exempt.retain(|sid| !status.guarded.contains(sid));
         if self.lease != before {
@@ -207,7 +216,7 @@ impl Agent {
         let quorum = self.merge.quorum();
         let dependent = guests.dependent;
         self.pending_renewal =
-            Some(Renewal { sent: now, epoch, quorum, lifetime, covered, dependent, status });
+            Some(Renewal { sent: now, epoch, quorum, lifetime, covered, dependent, terms, status });
     }
 
     /// Reduces the status for a full config store. After one rejected renewal, omits all messages; after two, also all new guests
@@ -278,8 +287,12 @@ impl Agent {
         match stored.state {
             AgentState::Fenced => vec![self.end_lease()],
             AgentState::Active if lists_all => {
-                let lifetime =
-                    stored.lifetime().saturating_sub(self.fence_delay).min(renewal.lifetime).min(STEP);
+                self.restrict_deferral_to(&stored);
+                let lifetime = stored
+                    .base_lifetime()
+                    .saturating_sub(self.reset_delays().0)
+                    .min(renewal.lifetime)
+                    .min(STEP);
                 self.lease.until = self.lease.until.max(renewal.sent + lifetime);
                 self.record_override();
                 self.trust_members(&renewal);
@@ -380,6 +393,7 @@ impl Agent {
         self.lease.guarded.clone_from(&renewal.covered);
         self.listed.clone_from(&renewal.covered);
         self.lease.exempt.clone_from(&renewal.status.exempt);
+        self.grant_deferral(renewal.terms.clone());
         self.lease.revocable = self.is_revocable;
         (self.last, self.resume_at) = (Some(renewal), None);
         vec![Output::PublishLease(self.lease.clone())]

@@ -1,5 +1,6 @@
 //! A state before, one round, and the exact outputs after it.
 
+mod deferral;
 mod long_lease;
 mod suspension;
 mod touch;

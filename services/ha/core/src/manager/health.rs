@@ -7,7 +7,7 @@ use crate::{
     agent::Quorum,
     files::Files,
     status::{AgentState, Mode, agent_path},
-    times::{GRACE, IDLE_TIMEOUT, Moment, RENEW, RESTART, takeover},
+    times::{GRACE, IDLE_TIMEOUT, Moment, RENEW, RESTART, deferred_takeover, takeover},
 };
 
 /// The least growth of [`Timing::recovery`] that counts as a slower ring. A delay that postpones a readmission adds over 2 s.
@@ -30,7 +30,7 @@ pub enum Health {
     Unresponsive,
     /// The agent does not renew here, but may do so in its own copy of the config store. Its lease proves nothing.
     Contested,
-    /// The lease has expired but the node is not fenced yet. Its guarded guests do not run, unless a renewal is in flight.
+    /// The lease, or that of its deferred guests, has expired but is not fenced yet. Its guarded guests do not run, unless a renewal is in flight.
     Expired,
     /// The fence is committed. Its guarded guests do not run until the node has a new lease.
     Fenced,
@@ -141,7 +141,7 @@ impl Outage {
     pub(super) fn observe(&mut self, files: &Files) {
         let agents = files.agents().filter_map(|node| files.agent(node));
         let active = agents.filter(|(agent, _)| agent.state == AgentState::Active);
-        self.shortest_lease = active.map(|(agent, _)| agent.lifetime()).filter(|it| !it.is_zero()).min();
+        self.shortest_lease = active.map(|(agent, _)| agent.base_lifetime()).filter(|it| !it.is_zero()).min();
     }
 
     /// The recovery time by the node with the shortest lease. This node's is longer if it alone allows for the delay of an absent one.
@@ -232,10 +232,12 @@ impl Manager {
         let (Some((agent, _)), Some(seen)) = (files.agent(node), self.agents.get(node)) else {
             return unresponsive;
         };
+        let (age, lifetime) = (now.saturating_sub(seen.since), agent.first_lifetime());
         if agent.state == AgentState::Fenced {
-            return Health::Fenced;
+            let has_deferred = !agent.unfenced.is_empty() && !agent.deferral().is_zero();
+            let is_due = has_deferred && age >= deferred_takeover(agent.deferral());
+            return if is_due { Health::Expired } else { Health::Fenced };
         }
-        let age = now.saturating_sub(seen.since);
         if agent.mode == Mode::Reboot && age < RESTART {
             return Health::Frozen;
         }
@@ -243,21 +245,21 @@ impl Manager {
             let is_responsive = is_member && age < IDLE_TIMEOUT && agent.mode == Mode::Active;
             return if is_responsive { Health::Online } else { unresponsive };
         }
-        if age >= agent.lifetime() && unresponsive == Health::GracePeriod {
+        if age >= lifetime && unresponsive == Health::GracePeriod {
             return unresponsive;
         }
         // A member whose agent was stopped has nothing to fence.
         if is_member && agent.mode == Mode::Restart && agent.guarded.is_empty() {
             return Health::Frozen;
         }
-        if age >= takeover(agent.lifetime()) + seen.readmission.deferral {
+        if age >= takeover(lifetime) + seen.readmission.deferral {
             return Health::Expired;
         }
         match agent.mode {
             Mode::Restart => Health::Frozen,
-            _ if !is_member || age >= agent.lifetime() => Health::Unresponsive,
+            _ if !is_member || age >= lifetime => Health::Unresponsive,
             // Its file is only touched, as by a learner, which sees no commands.
-            _ if seen.timestamp_age >= agent.lifetime() => Health::Frozen,
+            _ if seen.timestamp_age >= lifetime => Health::Frozen,
             _ => Health::Online,
         }
     }

@@ -217,9 +217,18 @@ impl Manager {
     #[must_use]
     pub fn next_deadline(&self, now: Moment, files: &Files) -> Option<Moment> {
         let agents = self.agents.iter().flat_map(|(node, seen)| {
-            let lifetime = files.agent(node).map_or(Duration::ZERO, |(agent, _)| agent.lifetime());
+            let times = files.agent(node).map(|(agent, _)| (agent.first_lifetime(), agent.deferral()));
+            let (lifetime, deferral) = times.unwrap_or_default();
             let expiry = takeover(lifetime) + seen.readmission.deferral;
-            [lifetime, expiry, IDLE_TIMEOUT, RESTART, takeover(RESTART)].map(|age| seen.since + age)
+            [
+                lifetime,
+                expiry,
+                crate::times::deferred_takeover(deferral),
+                IDLE_TIMEOUT,
+                RESTART,
+                takeover(RESTART),
+            ]
+            .map(|age| seen.since + age)
         });
         let master = [MANAGER_HEARTBEAT, MANAGER_TIMEOUT].map(|age| self.master.since + age);
         let backoffs = self.failed_migrations.values().copied();
@@ -401,10 +410,13 @@ impl Round<'_> {
 
     /// Fences a node by a compare-and-swap on the version whose lease has expired. If the agent renewed first, the whole
     /// transaction fails; otherwise its next renewal does.
+    ///
+    /// If only the usual lease has expired, the fence leaves the deferred guests out, and a second one adds them.
     fn fence(&mut self, node: &str) {
         let Some((agent, expected)) = self.files.agent(node) else { return };
         let protected = agent.protection.get(&MountProtection::Enabled);
-        for sid in agent.guarded.iter().chain(&agent.exempt) {
+        let is_first = agent.state != AgentState::Fenced;
+        for sid in agent.guarded.iter().chain(&agent.exempt).filter(|_| is_first) {
             // With `two_node`, a merge may have discarded the lease of a running guest.
             if self.files.lease_holder(*sid) == Some(node) || self.manager.is_whole_pair {
                 let fence =
@@ -416,7 +428,12 @@ impl Round<'_> {
         let path = status::agent_path(node);
         // With `two_node`, another timestamp would invalidate the list of running guests.
         let timestamp = self.files.timestamp(&path);
-        let agent = AgentStatus { state: AgentState::Fenced, timestamp, ..agent.clone() };
+        let is_early = agent.first_lifetime() < agent.lifetime();
+        let (unfenced, guarded) = match is_first {
+            true => agent.guarded.iter().copied().partition(|sid| is_early && agent.is_deferred(*sid)),
+            false => (BTreeSet::new(), &agent.guarded | &agent.unfenced),
+        };
+        let agent = AgentStatus { state: AgentState::Fenced, timestamp, guarded, unfenced, ..agent.clone() };
         self.edits.push(Edit::Put { path, text: status::print(&agent), expected });
     }
 

@@ -274,8 +274,11 @@ impl Round<'_> {
                 return;
             }
             service.state = State::Fence;
+            let is_deferred = self.files.agent(&node).is_some_and(|(agent, _)| agent.is_unfenced(sid));
             service.reason = match self.health(&node) {
-                Health::Fenced => self.awaits_owner(sid, &node).unwrap_or_else(|| self.unfenced(sid, &node)),
+                Health::Fenced if !is_deferred => {
+                    self.awaits_owner(sid, &node).unwrap_or_else(|| self.unfenced(sid, &node))
+                }
                 _ => format!(
                     "the guest may still be running on '{node}'; waiting for that node's lease to expire"
                 ),
@@ -335,7 +338,11 @@ impl Round<'_> {
             return Some(vec![Edit::Check { path, expected: 0 }]);
         };
         let (agent, version) = self.files.agent(holder)?;
-        if agent.state != AgentState::Fenced || !agent.guarded.contains(&sid) {
+        // This round rewrites the file of a node whose deferral has expired.
+        if agent.state != AgentState::Fenced
+            || !agent.guarded.contains(&sid)
+            || self.health(holder) == Health::Expired
+        {
             return None;
         }
         let fenced = Edit::Check { path: status::agent_path(holder), expected: version };

@@ -7,7 +7,7 @@ use std::{
 
 use ha_core::{
     Agent, Edit, Files, LocalLease, Manager, Sid,
-    agent::{Output, WriteResult},
+    agent::{Deferral, Output, WriteResult},
     status::Mode,
 };
 
@@ -26,6 +26,13 @@ impl Qemu {
     pub(crate) fn new(guarded: Option<u64>) -> Self {
         Self { guarded, overdue: None, is_suspended: false }
     }
+}
+
+/// An agent for which guest 101 needs a longer lease. That is shorter than the longest faults.
+fn agent(name: &str, lease: LocalLease) -> Agent {
+    let mut agent = Agent::new(name, LEASE, lease);
+    agent.set_deferral(Deferral { vmids: [101].into(), lifetime: LEASE * 2, reset_delay: Duration::ZERO });
+    agent
 }
 
 /// A delayed event.
@@ -66,7 +73,7 @@ impl Node {
     pub(crate) fn new(number: usize, rng: &mut Rng) -> Self {
         let name = format!("hp{number}");
         Self {
-            agent: Agent::new(&name, LEASE, LocalLease::default()),
+            agent: agent(&name, LocalLease::default()),
             manager: Manager::new(&name),
             lease: LocalLease::default(),
             processes: BTreeMap::new(),
@@ -96,13 +103,13 @@ impl Node {
         self.processes.clear();
         self.lease = LocalLease::default();
         self.events.clear();
-        self.agent = Agent::new(&self.name, LEASE, LocalLease::default());
+        self.agent = agent(&self.name, LocalLease::default());
         self.manager = Manager::new(&self.name);
     }
 
     /// Kills and restarts only the daemon; its pending requests continue.
     pub(crate) fn restart_agent(&mut self, now: Duration) {
-        self.agent = Agent::new(&self.name, LEASE, self.lease.clone());
+        self.agent = agent(&self.name, self.lease.clone());
         self.manager = Manager::new(&self.name);
         self.agent_stalled_until = now;
         for (_, event) in &mut self.events {

@@ -143,7 +143,8 @@ impl Feeder {
         }
         self.serve();
         self.is_released |= is_terminated && self.clients.is_empty();
-        let is_idle = self.clients.is_empty() && lease.left(now).is_zero() && self.device.can_be_disarmed();
+        let is_idle =
+            self.clients.is_empty() && lease.left_with_grace(now).is_zero() && self.device.can_be_disarmed();
         survivor.is_some() || !(self.is_released || is_idle)
     }
 

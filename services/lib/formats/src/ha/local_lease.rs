@@ -47,6 +47,12 @@ pub struct LocalLease {
     pub revoked: BTreeSet<Sid>,
     /// The lease was last renewed under an override of quorum.
     pub overridden: bool,
+    /// Guests that no manager takes over until `grace` after the end of the lease, and that therefore run for that much longer.
+    pub deferred: BTreeSet<Sid>,
+    /// See `deferred`.
+    pub grace: Duration,
+    /// Guests that no manager takes over until the watchdog has had the time to reset the node.
+    pub watched: BTreeSet<Sid>,
     /// Every member can revoke a suspended copy through the guest's storage, and waits for a container's image locks.
     pub revocable: bool,
 }
@@ -89,6 +95,9 @@ impl LocalLease {
             ("exempt", print_sids(&self.exempt)),
             ("revoked", print_sids(&self.revoked)),
             ("overridden", u8::from(self.overridden).to_string()),
+            ("deferred", print_sids(&self.deferred)),
+            ("grace_ms", self.grace.as_millis().to_string()),
+            ("watched", print_sids(&self.watched)),
             ("revocable", u8::from(self.revocable).to_string()),
             ("guarded", print_sids(&self.guarded)),
         ])
@@ -115,6 +124,9 @@ impl LocalLease {
             exempt: parse_sids(value("exempt").unwrap_or_default()),
             revoked: parse_sids(value("revoked").unwrap_or_default()),
             overridden: value("overridden") == Some("1"),
+            deferred: parse_sids(value("deferred").unwrap_or_default()),
+            grace: moment(value("grace_ms").unwrap_or_default()),
+            watched: parse_sids(value("watched").unwrap_or_default()),
             revocable: value("revocable") == Some("1"),
         }
     }
@@ -131,7 +143,8 @@ impl LocalLease {
         if self.revoked.contains(&sid) || !(self.oldest_epoch(sid)..=self.epoch).contains(&epoch) {
             return Verdict::Kill;
         }
-        match self.left(now) {
+        let left = if self.deferred.contains(&sid) { self.left_with_grace(now) } else { self.left(now) };
+        match left {
             _ if self.exempt.contains(&sid) => Verdict::Exempt,
             Duration::ZERO => Verdict::Suspend,
             left => Verdict::Run(left),
@@ -147,10 +160,22 @@ impl LocalLease {
     /// The remaining time. It is zero if `until` is too far ahead: the file is from before a boot that did not clear `run/`.
     #[must_use]
     pub fn left(&self, now: Moment) -> Duration {
-        if self.until.saturating_sub(now) > RESTART.max(LEASE_MAX) {
+        self.left_with_grace(now).saturating_sub(self.grace)
+    }
+
+    /// The remaining time of the `deferred` guests. A lease that was ended early has no grace.
+    #[must_use]
+    pub fn left_with_grace(&self, now: Moment) -> Duration {
+        if self.end().is_zero() || self.until.saturating_sub(now) > RESTART.max(LEASE_MAX) {
             return Duration::ZERO;
         }
-        self.until.max(self.extended_until).saturating_sub(now)
+        self.end().saturating_add(self.grace).saturating_sub(now)
+    }
+
+    /// When the lease ends, without the grace.
+    #[must_use]
+    pub fn end(&self) -> Moment {
+        self.until.max(self.extended_until)
     }
 
     /// The remaining time as release 0.2.0 reads it, which knows no extension.
@@ -227,8 +252,10 @@ impl LeaseCache {
         if self.is_stale {
             // This clones it, so the cache keeps the file's own values.
             let lease = Arc::make_mut(&mut lease);
-            lease.until = lease.until.max(lease.extended_until).min(now + lease.left(now)).min(end);
+            let grace_end = (now + lease.left_with_grace(now)).min(end);
+            lease.until = lease.end().min(now + lease.left(now)).min(end);
             lease.extended_until = Moment::ZERO;
+            lease.grace = lease.grace.min(grace_end.saturating_sub(lease.until));
             // An exemption sets no timer, so it must end at the last poll before that time.
             if now + POLL_INTERVAL >= end {
                 lease.exempt.clear();
@@ -250,6 +277,27 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn only_a_deferred_guest_runs_during_the_grace_and_only_while_the_file_is_readable() {
+        let (at, [deferred, other]) = (Duration::from_secs, ["100", "101"].map(|sid| sid.parse().unwrap()));
+        let lease = LocalLease {
+            until: at(110),
+            deferred: [deferred].into(),
+            grace: at(50),
+            ..LocalLease::default()
+        };
+        let verdicts = |lease: &LocalLease, now| [deferred, other].map(|sid| lease.verdict(sid, 0, at(now)));
+        assert_eq!(verdicts(&lease, 100), [Verdict::Run(at(60)), Verdict::Run(at(10))]);
+        assert_eq!(verdicts(&lease, 120), [Verdict::Run(at(40)), Verdict::Suspend]);
+        assert_eq!(verdicts(&lease, 160), [Verdict::Suspend; 2]);
+        assert_eq!(verdicts(&LocalLease { until: Moment::ZERO, ..lease.clone() }, 20), [Verdict::Suspend; 2]);
+
+        let mut cache = LeaseCache::default();
+        cache.update(at(120), Ok(lease.print().into_bytes()));
+        let copy = cache.update(at(121), Err(io::ErrorKind::OutOfMemory.into())).unwrap();
+        assert_eq!(verdicts(&copy, 121), [Verdict::Run(at(9)), Verdict::Suspend]);
+    }
+
     proptest! {
         #[test]
         fn a_lease_is_read_as_it_was_written(until in any::<u32>(), epoch in any::<u64>(), vmids in prop::collection::btree_set(100_u32..999, 0..5)) {
@@ -262,6 +310,9 @@ mod tests {
                 exempt: guarded.iter().copied().skip(1).collect(),
                 revoked: guarded.iter().copied().take(1).collect(),
                 overridden: until % 2 == 0,
+                deferred: guarded.iter().copied().take(2).collect(),
+                grace: Duration::from_millis((until / 7).into()),
+                watched: guarded.iter().copied().skip(2).collect(),
                 revocable: until % 3 == 0,
                 guarded,
             };

@@ -238,6 +238,9 @@ pub enum MountProtection {
     Enabled,
     /// One lacks it.
     Missing,
+    /// The takeover waits for [`AgentStatus::deferral_ms`]. This also lists VMs. It is no key of its own, because an agent that
+    /// does not know a key copies it into its renewals, whereas every agent replaces this list.
+    Deferred,
     /// They are being mounted, which no watchdog covers. Also stands for a value of a later release.
     #[serde(other)]
     Unchecked,
@@ -262,6 +265,12 @@ pub struct AgentStatus {
     /// How long the node may run its guests from when this was written, in milliseconds.
     #[serde(default)]
     pub lifetime_ms: u64,
+    /// The last part of `lifetime_ms`, which applies only to the [deferred](MountProtection::Deferred) guests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deferral_ms: Option<u64>,
+    /// Deferred guests that a fence has taken out of `guarded`. A manager puts them back once the deferral has passed.
+    #[serde(default, serialize_with = "serialize_sids", skip_serializing_if = "BTreeSet::is_empty")]
+    pub unfenced: BTreeSet<Sid>,
     /// Guests that are suspended or killed when the lease expires, or are not running.
     #[serde(default, serialize_with = "serialize_sids")]
     pub guarded: BTreeSet<Sid>,
@@ -300,6 +309,41 @@ impl AgentStatus {
     #[must_use]
     pub fn lifetime(&self) -> Duration {
         Duration::from_millis(self.lifetime_ms)
+    }
+
+    /// Whether a guest's takeover waits for the [deferral](Self::deferral).
+    #[must_use]
+    pub fn is_deferred(&self, sid: Sid) -> bool {
+        self.protection.get(&MountProtection::Deferred).is_some_and(|vmids| vmids.contains(&sid.vmid()))
+    }
+
+    /// Whether a fence has left a guest out until its deferral has passed.
+    #[must_use]
+    pub fn is_unfenced(&self, sid: Sid) -> bool {
+        self.unfenced.contains(&sid) && self.is_deferred(sid)
+    }
+
+    /// The part of the [lifetime](Self::lifetime) that applies only to the deferred guests.
+    #[must_use]
+    pub fn deferral(&self) -> Duration {
+        let millis = self.deferral_ms.filter(|_| self.protection.contains_key(&MountProtection::Deferred));
+        Duration::from_millis(millis.unwrap_or(0))
+    }
+
+    /// The lifetime for the guests that are not deferred.
+    #[must_use]
+    pub fn base_lifetime(&self) -> Duration {
+        self.lifetime().saturating_sub(self.deferral())
+    }
+
+    /// The lifetime after which the first of its guarded guests may be taken over.
+    #[must_use]
+    pub fn first_lifetime(&self) -> Duration {
+        if self.guarded.iter().all(|sid| self.is_deferred(*sid)) {
+            self.lifetime()
+        } else {
+            self.base_lifetime()
+        }
     }
 }
 
@@ -394,6 +438,16 @@ mod tests {
         let printed = print(&status);
         assert!(printed.contains(r#""running":1"#) && printed.contains(r#""new":[1]"#), "{printed}");
         assert_eq!(parse::<ManagerStatus>(&printed), Some(status));
+    }
+
+    #[test]
+    fn a_deferral_counts_only_beside_the_list_of_its_guests() {
+        let text = include_str!("../../tests/data/lrm-status-deferred.json");
+        let mut agent: AgentStatus = parse(text).unwrap();
+        assert_eq!([agent.first_lifetime(), agent.lifetime()].map(|time| time.as_secs()), [10, 80]);
+        assert_eq!(parse(&print(&agent)), Some(agent.clone()));
+        agent.protection.clear();
+        assert_eq!(agent.first_lifetime(), agent.lifetime());
     }
 
     proptest! {

@@ -211,7 +211,7 @@ static HA: Schema = lenient(&[
     implemented(
         "lease",
         Form("seconds from 10 to 120", |text| crate::datacenter::parse_ha_lease(text).is_some()),
-        "how long HA guests run without quorum; failover takes 3 s longer",
+        "how long all HA guests run without quorum, also those that otherwise get 60 s; failover takes 3 s longer",
     ),
 ]);
 

@@ -149,3 +149,33 @@ fn a_shutdown_waits_for_no_migration_while_ha_is_disarmed() {
     lab.round();
     assert_eq!((lab.service().state, evacuation(&lab.files, "hp2")), (State::Started, Evacuation::Finished));
 }
+
+#[test]
+fn only_a_deferred_guest_waits_for_the_deferral() {
+    let (other, deferral): (Sid, _) = ("vm:101".parse().unwrap(), 70 * S);
+    let mut lab = Lab::new("vm: 100\n\nvm: 101\n");
+    lab.write("nodes/hp2/qemu-server/101.conf", "cores: 1\n");
+    lab.round();
+    for path in ["priv/lease/100", "priv/lease/101"] {
+        lab.write(path, "node: hp2\nsince: 1\n");
+    }
+    lab.agent("hp2", |agent| {
+        agent.guarded.insert(other);
+        agent.protection.insert(status::MountProtection::Deferred, [100].into());
+        (agent.lifetime_ms, agent.deferral_ms) = (80_000, Some(70_000));
+    });
+    lab.round();
+    lab.cluster.members.remove("hp2");
+    let mut owners_after = |time| {
+        lab.now += time;
+        lab.agents_renew();
+        (0..3).for_each(|_| lab.round());
+        let has_left = [sid(), other].map(|sid| lab.files.owner(sid) != Some("hp2"));
+        (has_left, lab.files.agent("hp2").unwrap().0.guarded.contains(&sid()))
+    };
+    assert_eq!(owners_after(LEASE + MARGIN - S), ([false, false], true));
+    // A manager that knows no deferral must not find the guest under `guarded` of a fenced node.
+    assert_eq!(owners_after(S), ([false, true], false));
+    assert_eq!(owners_after(deferral), ([false, true], false));
+    assert_eq!(owners_after(2 * S), ([true, true], true));
+}

@@ -1,0 +1,96 @@
+//! The longer lease of a guest that an expiry would harm.
+
+use super::*;
+use crate::{local_lease::Verdict, times::DEFERRED_LEASE};
+
+fn running() -> BTreeMap<Sid, Process> {
+    BTreeMap::from([(sid(), Process { guarded: true })])
+}
+
+/// An agent whose guest runs under the usual lease from 100 s, and has just been found to need a longer one.
+fn lab(reset_delay: Duration) -> (Agent, Files) {
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
+    files.write("priv/lease/100", "node: hp1\nsince: 1\n");
+    agent.set_quorum(100 * S, Quorum::Other);
+    let outputs = agent.round(100 * S, &files, &running(), 0);
+    renewed(&mut agent, &mut files, &outputs);
+    agent.set_deferral(Deferral { vmids: [100].into(), lifetime: DEFERRED_LEASE, reset_delay });
+    (agent, files)
+}
+
+fn published(files: &Files) -> [u64; 2] {
+    let (status, _) = files.agent("hp1").unwrap();
+    [status.base_lifetime(), status.lifetime()].map(|time| time.as_secs())
+}
+
+#[test]
+fn the_grace_and_the_watchdog_apply_once_the_managers_know_of_them() {
+    let (mut agent, mut files) = lab(20 * S);
+    let outputs = agent.round(101 * S, &files, &running(), 0);
+    assert!(agent.lease().deferred.is_empty() && agent.lease().watched.is_empty());
+    let lease = renewed(&mut agent, &mut files, &outputs);
+    assert_eq!(
+        (lease.verdict(sid(), 1, 101 * S), published(&files)),
+        (Verdict::Run(DEFERRED_LEASE), [10, 80])
+    );
+    assert!(lease.watched.contains(&sid()));
+
+    // guestd has relied on the watchdog, and its report may be late.
+    agent.set_deferral(Deferral { vmids: BTreeSet::new(), lifetime: DEFERRED_LEASE, reset_delay: 20 * S });
+    let outputs = agent.round(104 * S, &files, &running(), 0);
+    assert!(renewed(&mut agent, &mut files, &outputs).watched.contains(&sid()));
+}
+
+#[test]
+fn a_guest_runs_through_an_outage_and_a_fence_of_the_other_guests() {
+    let (mut agent, mut files) = lab(Duration::ZERO);
+    let outputs = agent.round(101 * S, &files, &running(), 0);
+    renewed(&mut agent, &mut files, &outputs);
+    let stored = files.agent("hp1").unwrap().0.clone();
+    let fence =
+        AgentStatus { state: AgentState::Fenced, guarded: [].into(), unfenced: [sid()].into(), ..stored };
+    for now in [105, 115, 125].map(|seconds| seconds * S) {
+        agent.round(now, &files, &running(), 0);
+        assert_eq!(agent.handle_write_result(WriteResult::Unknown), []);
+        assert_eq!(agent.lease().verdict(sid(), 1, now), Verdict::Run(161 * S - now));
+        if now == 115 * S {
+            files.write("nodes/hp1/lrm_status", &status::print(&fence));
+        }
+    }
+    let outputs = agent.round(130 * S, &files, &running(), 0);
+    let lease = renewed(&mut agent, &mut files, &outputs);
+    assert_eq!((lease.epoch, lease.verdict(sid(), 1, 130 * S)), (2, Verdict::Run(DEFERRED_LEASE)));
+    assert_eq!(agent.take_events(), BTreeMap::new());
+}
+
+#[test]
+fn a_grace_is_withdrawn_before_a_renewal_under_an_override() {
+    let (mut agent, mut files) = lab(Duration::ZERO);
+    let outputs = agent.round(101 * S, &files, &running(), 0);
+    renewed(&mut agent, &mut files, &outputs);
+    agent.set_quorum(102 * S, Quorum::Overridden { may_be_stale: true });
+    let outputs = agent.round(102 * S, &files, &running(), 0);
+    assert_eq!(agent.lease().verdict(sid(), 1, 102 * S), Verdict::Run(9 * S));
+    renewed(&mut agent, &mut files, &outputs);
+    assert_eq!(published(&files), [10, 10]);
+}
+
+#[test]
+fn with_two_node_all_guests_wait_for_the_watchdog() {
+    let (mut agent, mut files) = lab(20 * S);
+    agent.set_peer(Some("hp2".to_owned()));
+    let outputs = agent.round(101 * S, &files, &running(), 0);
+    let lease = renewed(&mut agent, &mut files, &outputs);
+    assert_eq!((lease.grace, lease.watched.len(), published(&files)), (Duration::ZERO, 1, [30, 30]));
+}
+
+#[test]
+fn a_guest_migrates_to_a_node_that_exempts_it() {
+    let (mut agent, mut files) = lab(Duration::ZERO);
+    let mut manager = files.manager().clone();
+    let service = manager.service_status.get_mut(&sid()).unwrap();
+    (service.state, service.uid, service.target) = (State::Migrate, "2".into(), Some("hp2".into()));
+    files.write(status::MANAGER, &status::print(&manager));
+    files.write("nodes/hp2/lrm_status", r#"{"state":"active","exempt":["vm:100"]}"#);
+    assert!(agent.round(101 * S, &files, &running(), 0).contains(&Output::Migrate(sid(), "hp2".into())));
+}
