@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs, io,
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
 };
@@ -152,7 +153,9 @@ impl Container {
                 fs::read_to_string(Path::new("/sys/class/block").join(name).join("loop/backing_file"));
             let Some(image) = quorate_open_images::present(backing)? else { continue };
             let image = PathBuf::from(image.trim_end_matches('\n'));
-            if quorate_open_images::is_stale(&fs::File::open(&device)?, &image) {
+            // The mounted file system keeps the first block in the device's cache.
+            let held = fs::File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(&device)?;
+            if quorate_open_images::is_stale(&held, &image) {
                 return Ok(Some(image));
             }
         }
