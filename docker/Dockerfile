@@ -9,7 +9,7 @@
 # `prebuilt` wants programs that `make release` made on Debian 12 for the same processor: the image has Debian 12's libraries.
 
 ARG BASE=debian:bookworm-slim
-ARG BUILDER=rust:1.95-bookworm
+ARG BUILDER=rust:1.100-bookworm
 
 # What both images share: a user, and the directories that the daemons write.
 FROM ${BASE} AS base

@@ -83,8 +83,6 @@ impl Program for restore::Cli {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]

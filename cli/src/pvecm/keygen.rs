@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rand::RngCore as _;
+use rand::Rng as _;
 
 use crate::{error::Error, exit::Exit};
 

@@ -62,7 +62,7 @@ pub(crate) async fn remove_resource(store: &Store, sid: Sid, keep_in_rules: bool
 
 /// The digest of a file's text.
 pub(crate) fn digest(text: &str) -> String {
-    format!("{:x}", Sha1::digest(text))
+    data_encoding::HEXLOWER.encode(&Sha1::digest(text))
 }
 
 /// Rejects a text without the expected digest, unless that is empty.

@@ -333,7 +333,7 @@ mod tests {
 
     /// Whether the server accepts a connection.
     fn admits(plain_memory: bool, line: &str, transport: Transport) -> bool {
-        let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let config = ServerConfig::builder_with_provider(Arc::new(quorate_pki::tls::provider()))
             .with_safe_default_protocol_versions()
             .expect("versions")
             .with_no_client_auth()

@@ -275,7 +275,7 @@ impl Playground {
     }
 }
 
-/// Where the programs lie: `QUORATE_BIN_DIR`, else next to this one. A test lies one level deeper.
+/// Where the programs lie: `QUORATE_BIN_DIR`, else next to this one. A test is in `build/CRATE/HASH/out` below them.
 ///
 /// # Errors
 /// [`Error::File`] if this program's own path is unknown.
@@ -285,7 +285,7 @@ pub fn bin_dir() -> Result<PathBuf, Error> {
     }
     let own = env::current_exe().map_err(Error::file("find", "/proc/self/exe"))?;
     let dir = own.parent().expect("a program lies in a directory");
-    let dir = if dir.ends_with("deps") { dir.parent().unwrap_or(dir) } else { dir };
+    let dir = dir.ancestors().nth(4).filter(|_| dir.ends_with("out")).unwrap_or(dir);
     Ok(dir.to_owned())
 }
 

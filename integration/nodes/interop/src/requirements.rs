@@ -47,12 +47,11 @@ fn find(program: &str) -> Option<PathBuf> {
     directories.map(|directory| directory.join(program)).find(|file| file.exists())
 }
 
-/// A daemon of Quorate: next to this program. A test lies one level deeper.
+/// A daemon of Quorate: next to this program. A test is in `build/CRATE/HASH/out` below it.
 pub(crate) fn daemon(name: &str) -> anyhow::Result<PathBuf> {
     let own = env::current_exe().context("cannot find this program")?;
     let directory = own.parent().context("a program lies in a directory")?;
-    let directory =
-        if directory.ends_with("deps") { directory.parent().unwrap_or(directory) } else { directory };
+    let directory = directory.ancestors().nth(4).filter(|_| directory.ends_with("out")).unwrap_or(directory);
     let program = env::var_os("QUORATE_BIN_DIR").map_or(directory.to_owned(), PathBuf::from).join(name);
     ensure!(
         program.exists(),

@@ -18,7 +18,7 @@ use interop_tests::{
     group::{Message, Process, Record},
     payload::{hash, payload},
 };
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 const MIX: [Kind; 5] = [Quorate, Corosync, Quorate, Corosync, Quorate];
 const NODES: std::ops::RangeInclusive<u32> = 1..=5;

@@ -101,7 +101,7 @@ pub fn expect_reset(deadline: Duration) -> ! {
 pub fn program(name: &str) -> PathBuf {
     let directory = std::env::var_os("QUORATE_BIN_DIR").map(PathBuf::from).unwrap_or_else(|| {
         let test = std::env::current_exe().expect("/proc is mounted");
-        test.ancestors().nth(2).expect("tests are in PROFILE/deps").to_owned()
+        test.ancestors().nth(5).expect("tests are in PROFILE/build/CRATE/HASH/out").to_owned()
     });
     let path = directory.join(name);
     assert!(path.exists(), "{} does not exist; run make programs", path.display());

@@ -57,7 +57,7 @@ fn bind(ip: IpAddr) -> io::Result<TcpListener> {
 
 /// Serves the key authorizations, by token. Dropping the future closes the port and all connections.
 pub(super) async fn serve(listener: Option<TcpListener>, tokens: HashMap<String, String>) -> Infallible {
-    let Some(listener) = listener else { return std::future::pending().await };
+    let Some(listener) = listener else { std::future::pending().await };
     let (tokens, mut connections) = (Arc::new(tokens), JoinSet::new());
     loop {
         if connections.len() == CONNECTIONS_MAX {

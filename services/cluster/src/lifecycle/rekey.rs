@@ -10,7 +10,7 @@ use bytes::Bytes;
 use corosync_conf::{ClusterConf, RING_KEY_PATH, RingKey};
 use quorate_client::{ConfigStore, Transaction};
 use quorate_proto::quorum::v1::QuorumStatus;
-use rand::RngCore as _;
+use rand::Rng as _;
 
 use super::{
     online,

@@ -1,13 +1,14 @@
 //! The FUSE request handlers. Requests that can be served from memory get their reply at once. For all others, a spawned task
 //! takes over the reply, so the FUSE threads never block.
 
-use std::{ffi::OsStr, future::Future, io, path::Path, sync::Arc, time::SystemTime};
+use std::{ffi::OsStr, future::Future, io, path::Path, sync::Arc};
 
 use config_store_core::NAME_MAX;
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig,
-    LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig,
+    LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext,
+    WriteFlags, XattrFlags,
 };
 use quorate_daemon::caller;
 
@@ -45,7 +46,7 @@ impl Pve {
 
     /// Replies with a negative entry, which the kernel caches until the name is created.
     fn negative_entry(&self, reply: ReplyEntry) {
-        let kind = fuser::FileType::RegularFile;
+        let kind = FileType::RegularFile;
         let absent = Stat { ino: 0, kind, perm: 0, size: 0, mtime: 0, linked: true };
         reply.entry(&CACHE_TTL, &absent.attr(self.0.gid), Generation(0));
     }
@@ -54,7 +55,9 @@ impl Pve {
     fn spawn(&self, request: &Request, task: impl Future<Output = ()> + Send + 'static) {
         // A process outside of configd's PID namespace has PID 0.
         let pid = i32::try_from(request.pid()).ok().filter(|pid| *pid > 0);
-        self.0.runtime.spawn(CALLER.scope(caller::local(request.uid(), pid), task));
+        // Only an ID-mapped mount, which this file system does not permit, omits the user.
+        let uid = request.uid().unwrap_or(u32::MAX);
+        self.0.runtime.spawn(CALLER.scope(caller::local(uid, pid), task));
     }
 
     fn reject(&self, operation: &str, what: impl std::fmt::Display, error: &FsError) -> Errno {
@@ -109,6 +112,8 @@ impl Filesystem for Pve {
                 tracing::warn!(?flag, "the kernel's FUSE is older than expected");
             }
         }
+        // The parts of a large write must arrive in order.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         let _ = config.set_max_write(WRITE_MAX);
         Ok(())
     }
@@ -140,20 +145,13 @@ impl Filesystem for Pve {
         &self,
         request: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        changes: fuser::SetAttr,
         handle: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
+        let fuser::SetAttr { mode, uid, gid, size, mtime, .. } = changes;
+        let mode = mode.map(|mode| mode.bits().into());
         let requested = SetAttr { mode, uid, gid, size, mtime, handle: handle.map(|handle| handle.0) };
         let (ino, shared) = (ino.0, Arc::clone(&self.0));
         let respond =
@@ -178,11 +176,32 @@ impl Filesystem for Pve {
         }
     }
 
-    fn mknod(&self, _: &Request, at: INodeNo, name: &OsStr, _: u32, _: u32, _: u32, reply: ReplyEntry) {
+    fn mknod(
+        &self,
+        _: &Request,
+        at: INodeNo,
+        name: &OsStr,
+        _: FileType,
+        _: Mode,
+        _: Mode,
+        _: u32,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         reply.error(self.reject("mknod", self.0.name_text(at.0, name), &FsError::NotSupported));
     }
 
-    fn symlink(&self, _: &Request, at: INodeNo, name: &OsStr, _: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        _: &Request,
+        at: INodeNo,
+        name: &OsStr,
+        _: &Path,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         reply.error(self.reject("symlink", self.0.name_text(at.0, name), &FsError::NotSupported));
     }
 
@@ -190,7 +209,17 @@ impl Filesystem for Pve {
         reply.error(self.reject("link", self.0.name_text(at.0, name), &FsError::NotSupported));
     }
 
-    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, _: u32, _: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        _: Mode,
+        _: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let place = match self.0.writable_place(parent.0, name) {
             Ok(place) => place,
             Err(error) => {
@@ -223,6 +252,7 @@ impl Filesystem for Pve {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let from = self.0.writable_place(parent.0, name);
@@ -248,9 +278,12 @@ impl Filesystem for Pve {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        _: u32,
-        _: u32,
-        flags: i32,
+        _: Mode,
+        _: Mode,
+        flags: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let pve = Self(Arc::clone(&self.0));
@@ -260,11 +293,11 @@ impl Filesystem for Pve {
                 reply.created(&ttl, &stat.attr(pve.0.gid), generation, FileHandle(handle), flags);
             };
         let pid = request.pid();
-        match pve.0.create(parent.0, name, OpenFlags(flags), pid) {
+        match pve.0.create(parent.0, name, flags, pid) {
             Ok(Created::Open(attrs, opened)) => created(&pve, attrs, opened, reply),
             Ok(Created::NeedsCommit(place)) => self.spawn(request, async move {
                 let path = place.path.clone();
-                match pve.0.create_committed(place, OpenFlags(flags), pid).await {
+                match pve.0.create_committed(place, flags, pid).await {
                     Ok((attrs, opened)) => created(&pve, attrs, opened, reply),
                     Err(error) => reply.error(pve.reject("create", path, &error)),
                 }
@@ -273,7 +306,7 @@ impl Filesystem for Pve {
         }
     }
 
-    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         match self.0.open(ino.0, flags, request.pid()) {
             // The content is fixed by now. A program that caches by these counters must not read older data afterwards.
             Ok((handle, flags)) if has_counters(ino.0) => {
@@ -425,7 +458,17 @@ impl Filesystem for Pve {
     }
 
     // The kernel caches ENOSYS, and sends no further xattr requests.
-    fn setxattr(&self, _: &Request, _: INodeNo, _: &OsStr, _: &[u8], _: i32, _: u32, reply: ReplyEmpty) {
+    fn setxattr(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: &OsStr,
+        _: &[u8],
+        _: XattrFlags,
+        _: u32,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
         reply.error(Errno::ENOSYS);
     }
 

@@ -10,7 +10,7 @@ use sha1::Sha1;
 use sha2::{Sha256, Sha512};
 
 fn mac<M: Mac + KeyInit>(key: &[u8], message: &[u8]) -> Vec<u8> {
-    let mac = <M as Mac>::new_from_slice(key).expect("HMAC takes keys of every length");
+    let mac = M::new_from_slice(key).expect("HMAC takes keys of every length");
     mac.chain_update(message).finalize().into_bytes().to_vec()
 }
 

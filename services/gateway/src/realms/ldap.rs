@@ -31,9 +31,10 @@ fn tls(realm: &Realm) -> Result<ClientConfig, Box<dyn Error>> {
     if roots.add_parsable_certificates(found.certs).0 == 0 {
         return Err("found no CA certificate; check 'capath'".into());
     }
+    let builder = ClientConfig::builder_with_provider(quorate_pki::tls::provider().into());
     let builder = match realm.text("sslversion") {
-        "tlsv1_3" => ClientConfig::builder_with_protocol_versions(&[&rustls::version::TLS13]),
-        _ => ClientConfig::builder(),
+        "tlsv1_3" => builder.with_protocol_versions(&[&rustls::version::TLS13])?,
+        _ => builder.with_safe_default_protocol_versions()?,
     };
     let builder = builder.with_root_certificates(roots);
     let Some(path) = realm.get("cert") else { return Ok(builder.with_no_client_auth()) };

@@ -233,7 +233,12 @@ impl Client {
         let of_host = tokio::task::spawn_blocking(|| rustls_native_certs::load_native_certs().certs).await;
         let mut roots = self.extra_roots.clone();
         roots.add_parsable_certificates(of_host.map_err(http_error)?);
-        Ok(Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()).into())
+        #[expect(
+            deprecated,
+            reason = "ring has no post-quantum key exchange, but it is the one provider of this project"
+        )]
+        let builder = ClientConfig::builder();
+        Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into())
     }
 }
 

@@ -35,6 +35,10 @@ fn get(url: &str) -> Request<Bytes> {
 async fn https_is_tunnelled_and_needs_a_trusted_certificate_for_its_name() {
     let identity = rcgen::generate_simple_self_signed(["a.invalid".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, but it is the one provider of this project"
+    )]
     let config = ServerConfig::builder()
         .with_no_client_auth()
         .with_single_cert(vec![identity.cert.der().clone()], key);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_client::ConfigStore;
-use rustls::{crypto::ring, sign::CertifiedKey};
+use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 
 use crate::ca::{self, CertificateFacts};
@@ -81,7 +81,7 @@ impl Custom {
     pub fn parse(chain: &str, key: &str) -> Result<Self, CustomError> {
         let chain = parse_chain(chain)?;
         let facts = CertificateFacts::from_der(&chain[0]).map_err(|_| CustomError::Chain)?;
-        match CertifiedKey::from_der(chain, parse_key(key)?, &ring::default_provider()) {
+        match CertifiedKey::from_der(chain, parse_key(key)?, &crate::tls::provider()) {
             Ok(certified) => Ok(Self { certified: Arc::new(certified), facts }),
             Err(rustls::Error::InconsistentKeys(_)) => Err(CustomError::ForeignKey),
             Err(rustls::Error::InvalidCertificate(_)) => Err(CustomError::Chain),

@@ -21,6 +21,16 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Server
 
 use crate::{ca::CertificateFacts, fingerprint::Fingerprint, identity::Identity};
 
+/// The algorithms that TLS may use.
+#[must_use]
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but it is the one provider of this project"
+)]
+pub fn provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 /// A key and certificates that TLS cannot work with.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
@@ -49,7 +59,7 @@ pub struct FingerprintMismatch {
 /// # Errors
 /// [`TlsError`] if rustls rejects key or certificates.
 pub fn server_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(provider());
     let verifier = match identity.ca() {
         None => WebPkiClientVerifier::no_client_auth(),
         Some(ca) => {
@@ -81,7 +91,7 @@ pub fn client_config(
     trusted: Fingerprint,
     identity: Option<&Identity>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(provider());
     let verifier = Arc::new(Pinned { trusted, provider: provider.clone() });
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -120,7 +130,7 @@ pub fn is_issued_by(certificate: &CertificateDer<'_>, ca: &CertificateDer<'_>) -
             .ok()?;
         let (parsed, roots) =
             (ParsedCertificate::try_from(certificate).ok()?, only_root(&ca.clone().into_owned()).ok()?);
-        let algorithms = ring::default_provider().signature_verification_algorithms.all;
+        let algorithms = provider().signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(
             &parsed,
             &roots,

@@ -17,7 +17,7 @@ pub fn service(_: proc_macro::TokenStream, item: proc_macro::TokenStream) -> pro
 }
 
 fn expand(mut block: ItemImpl) -> syn::Result<TokenStream> {
-    let Some((_, service, _)) = block.trait_.clone() else {
+    let Some((service, _)) = block.trait_.clone() else {
         return Err(syn::Error::new_spanned(&block.self_ty, "expected `impl SomeService for Type`"));
     };
     let mut streams = Vec::new();

@@ -23,7 +23,7 @@ use membership_core::{
 use nix::errno::Errno;
 use quinn_udp::{BATCH_SIZE, RecvMeta, UdpSocketState};
 use quorate_types::NodeId;
-use rand::{TryRngCore as _, rngs::OsRng};
+use rand::{TryRng as _, rngs::SysRng};
 
 use super::{
     bind_failed,
@@ -172,7 +172,7 @@ fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Resu
 /// Unlike a generator in this process, the kernel's is reseeded when a VM with a generation id is cloned or restored.
 fn kernel_random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    OsRng.try_fill_bytes(&mut bytes).expect("getrandom(2) does not fail for up to 256 bytes");
+    SysRng.try_fill_bytes(&mut bytes).expect("getrandom(2) does not fail for up to 256 bytes");
     bytes
 }
 

@@ -69,6 +69,10 @@ pub(super) async fn connector(root: &Root) -> Result<TlsConnector, TlsError> {
     };
     let mut roots = RootCertStore::empty();
     roots.add(ca).map_err(TlsError::Use)?;
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, but it is the one provider of this project"
+    )]
     let provider = Arc::new(ring::default_provider());
     let verifier = Arc::new(QnetdVerifier { roots, provider: provider.clone() });
     let config = ClientConfig::builder_with_provider(provider)

@@ -7,7 +7,7 @@ mod strike;
 
 use std::{fmt, time::Duration};
 
-use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _, seq::SliceRandom as _};
 use rand_chacha::ChaCha8Rng;
 
 pub use strike::Struck;

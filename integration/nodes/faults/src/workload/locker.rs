@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use rand::{Rng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, seq::IndexedRandom as _};
 
 use super::{BACKOFF_MS, DIRECTORY, LOCKS, PAUSE_MS, Worker};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::{BACKOFF_MS, PAUSE_MS, Worker};
 use crate::linear::{Answer, Call, Expect};

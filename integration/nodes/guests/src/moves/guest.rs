@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 

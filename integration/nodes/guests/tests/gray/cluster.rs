@@ -13,7 +13,7 @@ use quorate_proto::{
     config::v1::get_status_response::State,
     membership::v1::{GetStatusRequest, membership_service_client::MembershipServiceClient},
 };
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fs};
 use cluster_tests::{Lab, wait};
 use guest_tests::{has_qemu, qm, qm_line, run_ok};
 use quorate_formats::replication::sync::State;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{

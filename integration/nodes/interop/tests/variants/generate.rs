@@ -1,6 +1,6 @@
 //! Seeded variants of one corosync.conf: spelling, encoding, omitted keys, link numbers, names and address forms.
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 /// A choice that Quorate must reject even if corosync starts with it begins with this mark.
 const UNSAFE: char = '!';

@@ -7,10 +7,7 @@ use std::{
 };
 
 use quorate_daemon::Root;
-use rustls::{
-    CipherSuite, ClientConfig, RootCertStore, ServerConfig, crypto::ring::default_provider,
-    server::WebPkiClientVerifier,
-};
+use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig, server::WebPkiClientVerifier};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -38,7 +35,7 @@ struct Identity {
 /// [`IdentityError`].
 pub fn server_config(root: &Root) -> Result<Arc<ServerConfig>, IdentityError> {
     with_identity(root, |identity| {
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(crate::tls::provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(identity.roots, provider.clone()).build()?;
         let config = ServerConfig::builder_with_provider(provider)
@@ -56,7 +53,7 @@ pub fn server_config(root: &Root) -> Result<Arc<ServerConfig>, IdentityError> {
 pub fn client_config(root: &Root, protocols: &[&[u8]]) -> Result<Arc<ClientConfig>, IdentityError> {
     with_identity(root, |identity| {
         // Encryption dominates the CPU cost of a migration, and AES-128 is as strong as the key exchange.
-        let mut provider = default_provider();
+        let mut provider = crate::tls::provider();
         provider
             .cipher_suites
             .sort_by_key(|offered| offered.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);

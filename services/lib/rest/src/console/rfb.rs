@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use des::{
     Des,
-    cipher::{BlockEncrypt as _, KeyInit as _},
+    cipher::{BlockCipherEncrypt as _, KeyInit as _},
 };
 use tonic::Status;
 
@@ -56,7 +56,7 @@ fn response(mut challenge: [u8; 16], password: &str) -> [u8; 16] {
     let mut key = [0; 8];
     key.iter_mut().zip(password.bytes()).for_each(|(key, byte)| *key = byte.reverse_bits());
     let cipher = Des::new(&key.into());
-    challenge.chunks_exact_mut(8).for_each(|block| cipher.encrypt_block(block.into()));
+    challenge.as_chunks_mut::<8>().0.iter_mut().for_each(|block| cipher.encrypt_block(block.into()));
     challenge
 }
 

@@ -17,7 +17,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 fn version() -> Value {
-    let repoid = format!("{:x}", Sha256::digest(env!("CARGO_PKG_VERSION")));
+    let repoid = data_encoding::HEXLOWER.encode(&Sha256::digest(env!("CARGO_PKG_VERSION")));
     let release = API_VERSION.rsplit_once('.').map(|(release, _)| release);
     json!({ "version": API_VERSION, "release": release, "repoid": repoid[..8] })
 }

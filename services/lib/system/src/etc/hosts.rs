@@ -12,7 +12,7 @@ const PATH: &str = "etc/hosts";
 
 pub(crate) fn get(root: &Path) -> Result<GetHostsResponse> {
     let text = super::read(root, PATH)?;
-    Ok(GetHostsResponse { digest: format!("{:x}", Sha1::digest(&text)), text })
+    Ok(GetHostsResponse { digest: data_encoding::HEXLOWER.encode(&Sha1::digest(&text)), text })
 }
 
 pub(crate) fn set(root: &Path, request: &SetHostsRequest) -> Result<()> {

@@ -17,7 +17,7 @@ use std::fmt;
 
 use aes::{
     Aes128, Aes192, Aes256,
-    cipher::{BlockDecryptMut, BlockEncryptMut, InnerIvInit, KeyInit, block_padding::NoPadding},
+    cipher::{BlockModeDecrypt, BlockModeEncrypt, InnerIvInit, KeyInit, block_padding::NoPadding},
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, Mac as _};
@@ -198,9 +198,15 @@ impl Protection {
         let key = &config.key.0;
         let cipher = match config.cipher {
             Cipher::None => None,
-            Cipher::Aes128 => Some(Aes::Aes128(Box::new(Aes128::new(key[..16].into())))),
-            Cipher::Aes192 => Some(Aes::Aes192(Box::new(Aes192::new(key[..24].into())))),
-            Cipher::Aes256 => Some(Aes::Aes256(Box::new(Aes256::new(key[..32].into())))),
+            Cipher::Aes128 => {
+                Some(Aes::Aes128(Box::new(Aes128::new(key[..16].try_into().expect("16 bytes")))))
+            }
+            Cipher::Aes192 => {
+                Some(Aes::Aes192(Box::new(Aes192::new(key[..24].try_into().expect("24 bytes")))))
+            }
+            Cipher::Aes256 => {
+                Some(Aes::Aes256(Box::new(Aes256::new(key[..32].try_into().expect("32 bytes")))))
+            }
         };
         let master = cipher.is_some().then(|| MasterKey::new(key));
         Ok(Some(Self { cipher, mac, master }))
@@ -319,9 +325,9 @@ impl Protection {
 impl Aes {
     /// Encrypts whole blocks in place.
     fn encrypt(&self, iv: [u8; SALT], blocks: &mut [u8]) {
-        fn run<C: BlockEncryptMut>(cbc: C, blocks: &mut [u8]) {
+        fn run<C: BlockModeEncrypt>(cbc: C, blocks: &mut [u8]) {
             let length = blocks.len();
-            cbc.encrypt_padded_mut::<NoPadding>(blocks, length).expect("whole blocks");
+            cbc.encrypt_padded::<NoPadding>(blocks, length).expect("whole blocks");
         }
         match self {
             Self::Aes128(key) => run(cbc::Encryptor::inner_iv_init(&**key, &iv.into()), blocks),
@@ -346,8 +352,8 @@ impl Aes {
 
     /// Decrypts whole blocks in place.
     fn decrypt(&self, iv: [u8; SALT], blocks: &mut [u8]) {
-        fn run<C: BlockDecryptMut>(cbc: C, blocks: &mut [u8]) {
-            cbc.decrypt_padded_mut::<NoPadding>(blocks).expect("whole blocks");
+        fn run<C: BlockModeDecrypt>(cbc: C, blocks: &mut [u8]) {
+            cbc.decrypt_padded::<NoPadding>(blocks).expect("whole blocks");
         }
         match self {
             Self::Aes128(key) => run(cbc::Decryptor::inner_iv_init(&**key, &iv.into()), blocks),

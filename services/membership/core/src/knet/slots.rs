@@ -11,7 +11,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use rand_chacha::{
     ChaCha20Rng,
-    rand_core::{RngCore, SeedableRng},
+    rand_core::{Rng, SeedableRng},
 };
 
 use super::{

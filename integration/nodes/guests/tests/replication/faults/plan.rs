@@ -6,7 +6,7 @@ use guest_tests::moves::plan::{
     Fault::{self, CutData, CutOff, KillDaemon, KillNode, KillQemu},
     Side::{Source, Target},
 };
-use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
 const DAEMONS: [&str; 8] =

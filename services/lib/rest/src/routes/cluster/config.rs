@@ -58,7 +58,7 @@ async fn read(c: &Context) -> Result<Option<(Tree, String)>> {
     };
     let tree = Tree::parse(&String::from_utf8_lossy(&content));
     let tree = tree.map_err(|error| Error::failed(format!("corosync.conf is invalid: {error}")))?;
-    Ok(Some((tree, format!("{:x}", Sha256::digest(&content)))))
+    Ok(Some((tree, data_encoding::HEXLOWER.encode(&Sha256::digest(&content)))))
 }
 
 /// A section as an object of strings. Interfaces are keyed by their link number.

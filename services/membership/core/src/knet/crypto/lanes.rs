@@ -5,7 +5,7 @@
 
 use aes::{
     Block,
-    cipher::{BlockEncrypt, consts::U16},
+    cipher::{BlockCipherEncrypt, consts::U16},
 };
 use bytes::BytesMut;
 
@@ -17,7 +17,7 @@ pub(super) const LANES: usize = 8;
 pub(super) const LANES_MIN: usize = 3;
 
 /// Encrypts in place up to [`LANES`] packets, each of which is its IV and whole blocks.
-pub(super) fn encrypt<C: BlockEncrypt<BlockSize = U16>>(cipher: &C, packets: &mut [BytesMut]) {
+pub(super) fn encrypt<C: BlockCipherEncrypt<BlockSize = U16>>(cipher: &C, packets: &mut [BytesMut]) {
     let mut lanes: [&mut [[u8; BLOCK]]; LANES] = Default::default();
     for (lane, packet) in lanes.iter_mut().zip(packets) {
         *lane = packet.as_chunks_mut().0;

@@ -220,7 +220,7 @@ fn at_half_the_ping_rate_the_only_link_survives_the_same_outage() {
 fn the_only_link_stays_up_for_24_hours_while_each_way_loses_one_packet_in_a_hundred() {
     use rand_chacha::{
         ChaCha8Rng,
-        rand_core::{RngCore as _, SeedableRng as _},
+        rand_core::{Rng as _, SeedableRng as _},
     };
 
     let start = Instant::now();
