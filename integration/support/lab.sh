@@ -21,7 +21,7 @@ lab_down() {
     lab_status=$?
     if [ $lab_status != 0 ]; then
         lab_logs="$(mktemp -d "${TMPDIR:-/tmp}/quorate-$lab_suite-logs-XXXXXX")"
-        for lab_node in "$LAB"/nodes/hp*; do cp -r "$lab_node/var/log/quorate" "$lab_logs/${lab_node##*/}" || true; done
+        for lab_node in "$LAB"/nodes/hp*; do cp -R "$lab_node/var/log/quorate" "$lab_logs/${lab_node##*/}" || true; done
         echo "$lab_suite: the logs of the nodes are in $lab_logs" >&2
     fi
     playground down >/dev/null || true

@@ -42,8 +42,8 @@ holds() {
 write() { same "$(on "$1" qm monitor "$2" "qemu-io -d $3 \"write -q -P $4 $5 64k\"")" ""; }
 run() { on "$1" pvesr schedule-now "$2" --wait; }
 assert_incremental() { on "$1" pvesr log "$2" | tee log && grep -q "as the difference" log && ! grep "in full" log; }
-has_target() { on 1 pvecm cfg get replication.cfg | grep -A 9 "local: $1" | grep -m 1 target | grep -q "$2"; }
-is_stale() { on 1 pvecm cfg get "priv/quorate/replication/sync/$1.json" | grep -q '"state":"stale"'; }
+has_target() { [[ "$(on 1 pvecm cfg get replication.cfg | grep -A 9 "local: $1" | grep target | sed -n 1p)" == *"$2"* ]]; }
+is_stale() { [[ "$(on 1 pvecm cfg get "priv/quorate/replication/sync/$1.json")" == *'"state":"stale"'* ]]; }
 directory() { zfs mount "tank$1/data/$2" 2>/dev/null || true && zfs list -H -o mountpoint "tank$1/data/$2"; }
 
 create_vm() {
