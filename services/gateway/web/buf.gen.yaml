@@ -3,4 +3,5 @@ version: v2
 plugins:
   - local: protoc-gen-es
     out: gen
-    opt: target=ts
+    # Node.js runs the unit tests from the sources, and cannot run an `enum`.
+    opt: [target=ts, erasable_syntax=true, import_extension=js]

@@ -3,11 +3,10 @@
 // `dist/sources` is a hash of the inputs. A Rust test compares it, so a stale bundle is found without Node.js.
 import { createHash } from "node:crypto";
 import { mkdirSync, readdirSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
-import { basename } from "node:path";
-import { fileURLToPath } from "node:url";
+import { basename, join } from "node:path";
 import { build } from "esbuild";
 
-const at = (path) => fileURLToPath(new URL(path, import.meta.url));
+const at = (path) => join(import.meta.dirname, path);
 const read = (path) => readFileSync(at(path), "utf8");
 
 const { metafile, outputFiles } = await build({

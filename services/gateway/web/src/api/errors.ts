@@ -15,12 +15,13 @@ export type ErrorTexts = Record<string, string | ((failure: Failure) => string)>
 
 /** A failure that did not arrive as a gRPC status, such as that of a task or an upload. */
 export class ReasonError extends Error {
-  constructor(
-    message: string,
-    readonly reason: string,
-    readonly code: Code = Code.Unknown,
-  ) {
+  readonly reason: string;
+  readonly code: Code;
+
+  constructor(message: string, reason: string, code: Code = Code.Unknown) {
     super(message);
+    this.reason = reason;
+    this.code = code;
   }
 }
 

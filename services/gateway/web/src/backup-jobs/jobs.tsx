@@ -50,6 +50,11 @@ const WRAPPED_MAX = 200;
 
 const stateOf = ({ current, last }: BackupJobGuest) => (current ?? last)?.state ?? Run.UNSPECIFIED;
 
+function RunStatus({ state }: { state: Run }) {
+  const [tone, text] = RUNS[state] ?? ["off", "Unknown"];
+  return <Status tone={tone}>{text}</Status>;
+}
+
 function LastRun({ job: { guests } }: { job: BackupJob }) {
   const states = guests.map(stateOf);
   const state =
@@ -136,7 +141,7 @@ const GUEST_COLUMNS: Column<BackupJobGuest>[] = [
     sort: stateOf,
     cell: (guest) => (
       <>
-        <Status tone={RUNS[stateOf(guest)][0]}>{RUNS[stateOf(guest)][1]}</Status>{" "}
+        <RunStatus state={stateOf(guest)} />{" "}
         {guest.last && stateOf(guest) > Run.SUCCEEDED && sentence(guest.last.detail)}
       </>
     ),

@@ -10,7 +10,7 @@ import { type ChartSpec, columnsOf, summarize } from "./series.js";
 export function Chart({ spec, points }: { spec: ChartSpec; points: Point[] | undefined }) {
   const legend = useRef<HTMLUListElement>(null);
   const area = useRef<HTMLDivElement>(null);
-  const plot = useRef<Plot>();
+  const plot = useRef<Plot | undefined>(undefined);
   const [cursor, setCursor] = useState<number>();
   const library = useQuery(() => import("./plot.js"), []);
   const columns = useMemo(() => columnsOf(points ?? [], spec), [points, spec]);

@@ -35,16 +35,19 @@ function errorOf({ code, reason: text }: CloseEvent): Error {
 /** The connection of one viewer. */
 export class Link {
   readonly state = signal<LinkState>({ kind: "connecting" });
+  readonly #viewer: Viewer;
+  readonly #vmid: number;
+  readonly #console: Console;
   #release: (() => void) | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
   #failures = 0;
   #isAvailable = false;
 
-  constructor(
-    private readonly viewer: Viewer,
-    private readonly vmid: number,
-    private readonly console: Console,
-  ) {}
+  constructor(viewer: Viewer, vmid: number, console: Console) {
+    this.#viewer = viewer;
+    this.#vmid = vmid;
+    this.#console = console;
+  }
 
   /** Attempts are made only while the guest runs. An open connection stays: the server ends it. */
   setAvailable(isAvailable: boolean): void {
@@ -88,7 +91,7 @@ export class Link {
   }
 
   async #attempt(): Promise<void> {
-    const { vmid, console } = this;
+    const [vmid, console] = [this.#vmid, this.#console];
     const stop = new AbortController();
     this.#release = () => stop.abort();
     this.#timer = setTimeout(() => this.#failed(lost()), CONNECT_TIMEOUT);
@@ -109,7 +112,7 @@ export class Link {
         else this.close();
       };
       socket.addEventListener("close", closed, { signal: stop.signal });
-      const detach = this.viewer.attach(socket, ticket, () => {
+      const detach = this.#viewer.attach(socket, ticket, () => {
         clearTimeout(this.#timer);
         since = performance.now();
         this.state.value = { kind: "connected" };

@@ -57,7 +57,7 @@ function Judgement({ outcome }: { outcome: Outcome }) {
 
 /** The verdict on every node, for three situations. */
 export function GuestPlacement({ guest }: GuestProps) {
-  const [scenario, setScenario] = useState(Scenario.UNSPECIFIED);
+  const [scenario, setScenario] = useState<Scenario>(Scenario.UNSPECIFIED);
   const { vmid } = guest;
   const query = useQuery(
     (signal) => client(PlacementService).explainGuest({ vmid, scenario }, { signal }),

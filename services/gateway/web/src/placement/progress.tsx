@@ -27,6 +27,7 @@ const STATES: Record<State, [Tone, string]> = {
   [State.SHUT_DOWN]: ["warn", "Shut down"],
   [State.MOVED]: ["good", "Moved"],
 };
+const FINISHED: State[] = [State.MOVED, State.LEFT, State.SHUT_DOWN];
 
 function GuestState({ guest: { state, cause, failures } }: { guest: GuestProgress }) {
   const [tone, text] = STATES[state] ?? STATES[State.UNSPECIFIED];
@@ -46,7 +47,7 @@ const COLUMNS: Column<GuestProgress>[] = [
 
 /** The guests' states, below a progress bar if `meter` is set. */
 export function MoveProgress({ label, guests, meter }: { label: string; guests: GuestProgress[]; meter: boolean }) {
-  const done = guests.filter(({ state }) => [State.MOVED, State.LEFT, State.SHUT_DOWN].includes(state)).length;
+  const done = guests.filter(({ state }) => FINISHED.includes(state)).length;
   if (guests.length === 0) return null;
   return (
     <>

@@ -73,7 +73,7 @@ export function Table<T, K extends string | number>(props: Props<T, K>) {
   const sortKey = all.find((column) => column.title === order.title)?.sort;
   const rows = useMemo(() => sorted(props.rows, sortKey, order.descending), [props.rows, sortKey, order]);
   const scroller = useRef<HTMLDivElement>(null);
-  const lastToggled = useRef<K>();
+  const lastToggled = useRef<K | undefined>(undefined);
   const context = useContextMenu();
   const events = useRef<RowEvents<T, K>>({});
   const stableColumns = useMemo(() => all, [all.length, ...all]);

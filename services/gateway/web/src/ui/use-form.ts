@@ -5,11 +5,11 @@ import { type ErrorTexts, errorText, type Failure, failure } from "../api/errors
 
 /** Thrown by `submit` to show an error beside a field. */
 export class FieldError extends Error {
-  constructor(
-    readonly field: string,
-    message: string,
-  ) {
+  readonly field: string;
+
+  constructor(field: string, message: string) {
     super(message);
+    this.field = field;
   }
 }
 

@@ -6,7 +6,7 @@ import { useLayoutEffect, useState } from "preact/hooks";
 const STEP = 4;
 
 /** The rows to render in a scrolling element, and the height of those before and after them. */
-export function useWindow(scroller: RefObject<HTMLElement>, total: number, rowHeight: number, enabled = true) {
+export function useWindow(scroller: RefObject<Element | null>, total: number, rowHeight: number, enabled = true) {
   const [step, setStep] = useState(0);
   const [visible, setVisible] = useState(() => Math.ceil(innerHeight / rowHeight));
   useLayoutEffect(() => {

@@ -71,7 +71,7 @@ function Controls({ update: { state }, reload }: { update: RollingUpdate; reload
           Pause
         </Button>
       )}
-      {[State.PAUSING, State.PAUSED, State.FAILED].includes(state) && (
+      {(state === State.PAUSING || state === State.PAUSED || state === State.FAILED) && (
         <Button
           kind="primary"
           icon="play"

@@ -48,8 +48,11 @@ export const useConfig = (guest: GuestResource) =>
 
 /** Somebody else has changed the keys that were being edited. */
 export class Conflict extends Error {
-  constructor(readonly state: ConfigState) {
+  readonly state: ConfigState;
+
+  constructor(state: ConfigState) {
     super("Somebody else has changed this setting in the meantime. Review it, then try again.");
+    this.state = state;
   }
 }
 

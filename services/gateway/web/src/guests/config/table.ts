@@ -1,5 +1,5 @@
 /** The daemons' table of settings. `table.json` is generated from services/lib/formats/src/settings. */
-import table from "./table.json";
+import table from "./table.json" with { type: "json" };
 
 /** The row of a key. */
 export interface Row {
