@@ -7,7 +7,7 @@ import { isMissing } from "../api/errors.js";
 import { can } from "../state/permissions.js";
 import type { GuestProps } from "../state/resources.js";
 import { Badge, useQuery } from "../ui/index.js";
-import { sidOf } from "./settings.js";
+import { describeState, sidOf } from "./settings.js";
 
 /** How the lease in a node's status file lists a resource. HA recovers only a guarded one. */
 async function coverage(path: string, sid: string, signal: AbortSignal): Promise<string> {
@@ -46,5 +46,5 @@ function Started({ guest }: GuestProps) {
 export function HaBadge({ guest }: GuestProps) {
   const { haState, node } = guest;
   if (haState === "started" && can(`/nodes/${node}`, "Sys.Audit")) return <Started guest={guest} />;
-  return <Badge tone={haState === "error" ? "bad" : "busy"}>HA: {haState.replaceAll("_", " ")}</Badge>;
+  return <Badge tone={haState === "error" ? "bad" : "busy"}>HA: {describeState(haState)[1].toLowerCase()}</Badge>;
 }

@@ -125,11 +125,13 @@ const LOCKS: Record<string, string> = {
 export const isManaged = ({ haState }: GuestResource): boolean => haState !== "" && haState !== "ignored";
 
 /** The state of a guest. */
-export function guestStatus({ state, lock, template, haState }: GuestResource): StatusText {
+export function guestStatus({ state, lock, template, haState, incarnation }: GuestResource): StatusText {
   if (haState === "error") return { tone: "bad", text: "HA error" };
   if (haState === "fence" || haState === "recovery") return { tone: "warn", text: "Recovering" };
   if (template && !lock) return { tone: "off", text: "Template" };
   if (state === GuestState.UNSPECIFIED) return { tone: "warn", text: "Unknown" };
+  // A disk move and a restore take the lock of a creation.
+  if (lock === "create" && incarnation !== undefined) return { tone: "busy", text: "Copying disks" };
   if (lock)
     return Object.hasOwn(LOCKS, lock)
       ? { tone: "busy", text: `${LOCKS[lock]}` }
