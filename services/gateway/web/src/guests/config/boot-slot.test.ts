@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { bootAfterAdding, bootAfterRemoving, vacantBootSlot } from "./boot-slot.js";
+import { bootAfterAdding, bootAfterDeleting, bootAfterRemoving, vacantBootSlot } from "./boot-slot.js";
 import { bootOrder, type Change, type Config } from "./model.js";
 
 const DEVICES = { sata0: "local:100/a.raw", scsi1: "local:100/b.raw", ide2: "none,media=cdrom", net0: "virtio" };
@@ -32,4 +32,11 @@ test("other devices leave and join the order", () => {
   assert.deepEqual(bootAfterRemoving(config, "ide2"), { boot: "order=sata0;scsi1" });
   assert.deepEqual(bootAfterRemoving(config, "net0"), {});
   assert.deepEqual(bootAfterAdding(config, "scsi2"), { boot: "order=ide2;sata0;scsi1;scsi2" });
+});
+
+test("a slot is kept free only while a detached disk could return to it", () => {
+  const config = changed(new Map(), { ...DEVICES, sata0: "", unused0: DEVICES.sata0, boot: "order=sata0;ide2" });
+  assert.deepEqual(bootAfterDeleting(config, "unused0"), { boot: "order=ide2" });
+  assert.deepEqual(bootAfterDeleting(changed(config, { unused1: "local:100/c.raw" }), "unused1"), {});
+  assert.deepEqual(bootAfterDeleting(changed(config, { sata0: "local:100/c.raw" }), "unused0"), {});
 });

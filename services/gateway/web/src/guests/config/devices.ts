@@ -9,7 +9,7 @@ import { CHANGE_ERRORS, mayChange, type Subject, save } from "./store.js";
  * A change of the boot settings, as far as it can be made. The order of a running VM is left alone, as that would turn a
  * hot-plugged device into a pending change.
  */
-const permitted = ({ guest }: Subject, boot: Change): Change =>
+export const permitted = ({ guest }: Subject, boot: Change): Change =>
   Object.keys(boot).some((key) => (key === "boot" && isRunning(guest)) || !mayChange(guest, key)) ? {} : boot;
 
 /** The change that puts a device into the first free slot of a kind, or into the `preferred` one if that is of this kind. */

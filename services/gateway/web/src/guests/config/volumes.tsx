@@ -15,6 +15,8 @@ import {
   TextField,
   useForm,
 } from "../../ui/index.js";
+import { bootAfterDeleting } from "./boot-slot.js";
+import { permitted } from "./devices.js";
 import { fileOf, propertiesOf, sizeBytes, storageOf, volumeOf } from "./model.js";
 import { diskStorages, holdsFiles } from "./sources.js";
 import { CHANGE_ERRORS, guarded, type Subject, save, typeOf } from "./store.js";
@@ -155,6 +157,9 @@ export const deleteItem = (subject: Subject, key: string): MenuItem => ({
       danger: true,
       typed: key,
       errors: CHANGE_ERRORS,
-      run: () => save(subject, [key], () => ({ [key]: "" }), { deleteVolumes: true }),
+      run: () =>
+        save(subject, [key], ({ next }) => ({ [key]: "", ...permitted(subject, bootAfterDeleting(next, key)) }), {
+          deleteVolumes: true,
+        }),
     }),
 });
