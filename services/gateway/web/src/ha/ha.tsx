@@ -10,6 +10,7 @@ import { client } from "../api/client.js";
 import { sentence } from "../api/errors.js";
 import { CapacityWarning, useCapacity } from "../placement/capacity.js";
 import { can } from "../state/permissions.js";
+import { onlineNodes } from "../state/resources.js";
 import {
   Badge,
   Card,
@@ -30,7 +31,7 @@ import { Groups } from "./groups.js";
 import "./ha.css";
 import { Resources } from "./resources.js";
 import { Rules } from "./rules.js";
-import { describeState, exposure } from "./settings.js";
+import { describeService, describeState, exposure } from "./settings.js";
 
 function Agents({ status: { nodes, services, master } }: { status: GetStatusResponse }) {
   const columns: Column<Node>[] = [
@@ -67,7 +68,8 @@ function Agents({ status: { nodes, services, master } }: { status: GetStatusResp
 
 function Summary({ status: { master, masterActive, services, takeover } }: { status: GetStatusResponse }) {
   const troubled = services.filter(
-    (service) => service.reason || exposure(service) || ["warn", "bad"].includes(describeState(service.state)[0]),
+    (service) =>
+      service.reason || exposure(service) || ["warn", "bad"].includes(describeService(service, onlineNodes.value)[0]),
   ).length;
   const capacity = useCapacity(10_000).data;
   const stranded = capacity?.nodes.reduce((sum, { unplacedGuests }) => sum + unplacedGuests, 0) ?? 0;

@@ -14,7 +14,7 @@ import { ReplicaField } from "../replication/replica-field.js";
 import { JobState } from "../replication/state.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { can, canGuest } from "../state/permissions.js";
-import { findGuest, guestLabel, guests, isRunning } from "../state/resources.js";
+import { findGuest, guestLabel, guests, isRunning, onlineNodes } from "../state/resources.js";
 import { useSeenGuest } from "../state/seen-guest.js";
 import {
   Advanced,
@@ -34,7 +34,7 @@ import {
   useForm,
   useQuery,
 } from "../ui/index.js";
-import { changes, describeState, exposure, setting, sidOf, vmidOf } from "./settings.js";
+import { changes, describeService, exposure, setting, sidOf, vmidOf } from "./settings.js";
 
 const WANTED = [
   { value: "started", label: "Started: keep it running" },
@@ -48,7 +48,7 @@ const DEFAULTS = { state: "started", group: "", max_restart: "1", max_relocate: 
 export function ServiceState({ service }: { service: Service }) {
   const { state, target } = service;
   const reason = service.reason || exposure(service);
-  const [tone, text] = describeState(state);
+  const [tone, text] = describeService(service, onlineNodes.value);
   return (
     <>
       <Status tone={reason && tone === "good" ? "warn" : tone}>{target ? `${text} to ${target}` : text}</Status>
@@ -76,14 +76,24 @@ export function removeResource(sid: string, removed: () => void): void {
   });
 }
 
-/** What would keep HA from recovering a guest on another node. */
-function Readiness({ guest }: { guest: GuestResource }) {
+/** What would keep HA from recovering a guest on another node, or on that of the `replica` that it is to get. */
+function Readiness({ guest, replica }: { guest: GuestResource; replica: string }) {
   const { data, error } = useQuery(
     (signal) => client(PlacementService).explainGuest({ vmid: guest.vmid, scenario: Scenario.FAILURE }, { signal }),
     [guest.vmid],
     { enabled: can("/", "Sys.Audit") && canGuest(guest, "VM.Audit") },
   );
   if (error) return <Notice tone="warn">Whether HA could recover this guest is unknown: the check has failed.</Notice>;
+  if (replica) {
+    const objections = data?.nodes.find(({ node }) => node === replica)?.objections ?? [];
+    const left = objections.filter(({ code }) => code !== "local-disk");
+    if (left.length === 0) return null;
+    return (
+      <Notice tone="warn" title={`It may not be recoverable on ${replica}.`}>
+        {left.map(({ message }) => `Node ${replica} ${message}.`).join(" ")}
+      </Notice>
+    );
+  }
   if (!data?.warnings.length) return null;
   const isLocal = data.nodes.some(({ objections }) =>
     objections.some(({ code }) => /local-disk|host-device/.test(code)),
@@ -96,7 +106,7 @@ function Readiness({ guest }: { guest: GuestResource }) {
     >
       {data.warnings.map(sentence).join(" ")}
       {isLocal &&
-        " In its Hardware tab, move disks that are not replicated to shared storage, and remove local CDs and devices."}
+        " In its Hardware tab, move disks that are not replicated to shared storage, and remove devices of its node."}
     </Notice>
   );
 }
@@ -190,7 +200,7 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
           Replica on {job.target}: <JobState job={job} />
         </div>
       ))}
-      {guest && !replica && <Readiness key={guest.vmid} guest={guest} />}
+      {guest && <Readiness key={guest.vmid} guest={guest} replica={replica} />}
       <SelectField form={form} name="state" label="Requested state" options={WANTED} hint={effect || undefined} />
       {groupNames.length > 1 && (
         <SelectField

@@ -64,3 +64,7 @@ export function exposure({
 
 /** The tone and the text of a resource's or an agent's state. */
 export const describeState = (state: string): [Tone, string] => STATES[state] ?? ["warn", state];
+
+/** The tone and the text of a resource's state. Without quorum, the manager's last word outlives the resource's node. */
+export const describeService = ({ state, node }: Pick<Service, "state" | "node">, online: string[]): [Tone, string] =>
+  state === "started" && !online.includes(node) ? ["warn", "Unknown: its node does not report"] : describeState(state);
