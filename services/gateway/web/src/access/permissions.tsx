@@ -4,6 +4,7 @@ import { useState } from "preact/hooks";
 import type { AclEntry } from "../../gen/quorate/access/v1/permission_pb.js";
 import { can, canSomewhere } from "../state/permissions.js";
 import { guests, nodes, pools, storages } from "../state/resources.js";
+import { session } from "../state/session.js";
 import {
   Badge,
   Card,
@@ -20,7 +21,7 @@ import {
   TextField,
   useForm,
 } from "../ui/index.js";
-import { change, permissionApi, useAccess, userApi } from "./data.js";
+import { change, permissionApi, ROOT, useAccess, userApi } from "./data.js";
 import { Privileges } from "./effective.js";
 import { AddButton, deleteItem } from "./parts.js";
 
@@ -33,6 +34,7 @@ const TYPES = [
 const DELEGATING: Record<string, string> = { vms: "VM.Allocate", storage: "Datastore.Allocate", pool: "Pool.Allocate" };
 /** Guests beyond this many are not suggested as paths. */
 const SUGGESTED_MAX = 200;
+const OWN = "You lose it yourself. Without another role there, you cannot undo this.";
 
 /** Whether the user may change the ACL entries on a path. */
 export const mayGrant = (path: string) =>
@@ -159,6 +161,10 @@ export function Permissions({ path }: { path?: string }) {
   const query = useAccess((options) =>
     Promise.all([permissionApi.listAcl({}, options), permissionApi.listPools({}, options)]),
   );
+  const own = session.value?.user;
+  const account = useAccess((options) => userApi.listUsers({ id: own }, options), [own]).data?.users[0];
+  const isOwn = ({ type, subject }: AclEntry) =>
+    own !== ROOT && (type === "group" ? account?.groups.includes(subject) : subject === own);
   const [filter, setFilter] = useState("");
   const columns: (Column<AclEntry> | false)[] = [
     !path && { title: "Path", sort: (entry) => entry.path, cell: (entry) => <span class="mono">{entry.path}</span> },
@@ -186,7 +192,7 @@ export function Permissions({ path }: { path?: string }) {
       mayGrant(entry.path) &&
       deleteItem(
         "this permission",
-        `${entry.subject} loses the role ${entry.role} on ${entry.path}.`,
+        `${entry.subject} loses the role ${entry.role} on ${entry.path}.${isOwn(entry) ? ` ${OWN}` : ""}`,
         () => update(entry, true),
         "Remove",
       ),

@@ -26,6 +26,7 @@ import {
 import { ContentField, HostFields, NodesField, report, WHY_ROOT } from "./fields.js";
 import { CONTENT } from "./space.js";
 import { BLANK, FIXED, type HostValues, hasFiles, printed, settingIn, TYPES } from "./types.js";
+import { StorageUsers } from "./users.js";
 
 const PERIODS = ["last", "hourly", "daily", "weekly", "monthly", "yearly"] as const;
 type Retention = Record<(typeof PERIODS)[number], string>;
@@ -176,6 +177,7 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
         label="Enabled"
         hint="Guests cannot start with disks on a disabled storage."
       />
+      {initial.enabled && !form.values.enabled && <StorageUsers name={name} />}
       {mayActAsRoot() && (
         <Advanced title="Nodes and connection">
           <HostFields form={form} inputs={inputs} exists />
@@ -199,7 +201,15 @@ export async function editStorage(name: string): Promise<void> {
 function removeStorage(name: string): void {
   confirm({
     title: `Remove storage ${name}?`,
-    body: "Its data stays, but guests and backup jobs can no longer use it on any node. Its stored password or keyring is deleted, and adding it again takes a host's root password.",
+    body: (
+      <>
+        <p>
+          Its data stays, but guests and backup jobs can no longer use it on any node. Its stored password or keyring is
+          deleted, and adding it again takes a host's root password.
+        </p>
+        <StorageUsers name={name} />
+      </>
+    ),
     action: "Remove storage",
     danger: true,
     typed: name,

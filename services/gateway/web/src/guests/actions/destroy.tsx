@@ -1,10 +1,12 @@
 // Deleting a guest.
 import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
-import { guestClient } from "../../api/client.js";
+import { BackupJobService } from "../../../gen/quorate/guest/v1/job_pb.js";
+import { client, guestClient } from "../../api/client.js";
+import { can } from "../../state/permissions.js";
 import { isRunning } from "../../state/resources.js";
 import { href, navigate, route } from "../../state/router.js";
 import { startTask } from "../../tasks/start.js";
-import { CheckField, FormDialog, Notice, TextField, useForm } from "../../ui/index.js";
+import { CheckField, FormDialog, list, Notice, TextField, useForm, useQuery } from "../../ui/index.js";
 import type { GuestDialogProps } from "./menu.js";
 import { GUEST_ERRORS, idOf, titleOf } from "./rules.js";
 
@@ -26,12 +28,23 @@ export function DestroyDialog({ guest, close }: GuestDialogProps) {
       if (route.value.kind === "guest" && route.value.ids[0] === String(guest.vmid)) navigate(href.cluster("guests"));
     },
   });
+  const jobs = useQuery((signal) => client(BackupJobService).listBackupJobs({}, { signal }), [], {
+    enabled: can("/", "Sys.Audit"),
+  });
+  const emptied = (jobs.data?.jobs ?? []).filter(({ entries }) =>
+    entries.some(({ key, value }) => key === "vmid" && value.trim() === String(guest.vmid)),
+  );
   return (
     <FormDialog title={`${title}?`} form={form} close={close} action="Delete" danger>
       <p>The guest, its disks, snapshots and firewall rules are deleted permanently. Its backups stay.</p>
       {isRunning(guest) && <Notice tone="warn">The guest is running, and will be powered off.</Notice>}
       <TextField form={form} name="typed" label={`Type ${guest.vmid} to confirm`} autoComplete="off" autoFocus />
       <CheckField form={form} name="purge" label="Remove it from HA and backup jobs" disabled={guest.haState !== ""} />
+      {form.values.purge && emptied.length > 0 && (
+        <Notice tone="warn">
+          These backup jobs have no other guest, and will be deleted: {list(emptied.map(({ id }) => id))}.
+        </Notice>
+      )}
       <CheckField
         form={form}
         name="unreferencedDisks"
