@@ -23,7 +23,9 @@ import { type BulkRun, type Outcome, skipReason, splitTags, startBulk } from "./
 import { BULK, type BulkKind } from "./bulk.js";
 
 const NOTES: Partial<Record<BulkKind, string>> = {
-  shutdown: "Each guest has three minutes to shut down. HA keeps its guests stopped until you start them again.",
+  start: "The guests start in their startup order, with its delays. Those without an order come last.",
+  shutdown:
+    "The guests shut down in their reverse startup order, and each has three minutes. HA keeps its guests stopped until you start them again.",
   stop: "The guests are powered off without a shutdown. Data that they have not written to disk is lost.",
   migrate:
     "Running VMs are migrated live, and running containers are restarted. Local disks are copied to the storage of the same name.",

@@ -7,6 +7,7 @@ import { MigrationService } from "../../../gen/quorate/migration/v1/migration_pb
 import type { GuestResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { client, guestClient } from "../../api/client.js";
 import { errorText } from "../../api/errors.js";
+import { sleep } from "../../state/connection.js";
 import { canGuest } from "../../state/permissions.js";
 import { findGuest } from "../../state/resources.js";
 import { runTask } from "../../tasks/start.js";
@@ -18,6 +19,7 @@ import { writableStorages } from "./choices.js";
 import { POWER } from "./power.js";
 import { migration } from "./preflight.js";
 import { GUEST_ERRORS, idOf, titleOf, unchangeable } from "./rules.js";
+import { type Stage, stagesOf } from "./startup.js";
 
 /** The options of all bulk actions. */
 export type BulkOptions = BackupValues & { target: string; add: string; remove: string };
@@ -87,6 +89,24 @@ function apply(kind: BulkKind, guest: GuestResource, values: BulkOptions): Promi
   return runTask(title, (options) => POWER[kind].call(guest, options));
 }
 
+/** The stages of an action: guests start in their `startup` order, and shut down in the reverse one. */
+async function plan(kind: BulkKind, guests: GuestResource[], signal: AbortSignal): Promise<Stage<GuestResource>[]> {
+  if (kind !== "start" && kind !== "shutdown") return [{ guests, up: 0 }];
+  const startups = new Map<number, string>();
+  // A guest whose configuration the user cannot read has no order.
+  const read = (guest: GuestResource) =>
+    client(GuestService)
+      .getConfig(idOf(guest), { signal, timeoutMs: 30_000 })
+      .then(
+        ({ entries }) => void startups.set(guest.vmid, entries.find(({ key }) => key === "startup")?.value ?? ""),
+        () => {},
+      );
+  const affected = guests.filter((guest) => !POWER[kind].obstacle(guest));
+  await runBounded(affected, { total: 16, perKey: 8, key: (guest) => guest.node }, read, signal);
+  const stages = stagesOf(guests, ({ vmid }) => startups.get(vmid) ?? "");
+  return kind === "start" ? stages : stages.reverse().map((stage) => ({ ...stage, up: 0 }));
+}
+
 /** Applies an action to the guests. Each is examined again when its turn comes. */
 export function startBulk(kind: BulkKind, guests: GuestResource[], values: BulkOptions): BulkRun {
   const outcomes = new Map<number, Outcome>();
@@ -110,7 +130,15 @@ export function startBulk(kind: BulkKind, guests: GuestResource[], values: BulkO
   const warn = (event: Event) => event.preventDefault();
   addEventListener("beforeunload", warn);
   const [total, perKey] = LIMITS[kind];
-  const done = runBounded(guests, { total, perKey, key: (guest) => guest.node }, work, stop.signal).then(() => {
+  const runStages = async () => {
+    let delay = 0;
+    for (const stage of await plan(kind, guests, stop.signal)) {
+      await sleep(delay, stop.signal);
+      await runBounded(stage.guests, { total, perKey, key: (guest) => guest.node }, work, stop.signal);
+      delay = stage.up * 1000;
+    }
+  };
+  const done = runStages().then(() => {
     removeEventListener("beforeunload", warn);
     for (const { vmid } of guests) if (!outcomes.has(vmid)) report(vmid, "off", "Skipped at your request.");
   });
