@@ -2,7 +2,7 @@
 import { useEffect } from "preact/hooks";
 
 import type { GuestResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
-import { guestLabel, onlineNodes } from "../../state/resources.js";
+import { findGuest, guestLabel, onlineNodes } from "../../state/resources.js";
 import {
   Button,
   Dialog,
@@ -21,6 +21,7 @@ import { BackupFields, backupDefaults, backupStorages } from "../backups/options
 import "./actions.css";
 import { type BulkRun, type Outcome, skipReason, splitTags, startBulk } from "./bulk-run.js";
 import { BULK, type BulkKind } from "./bulk.js";
+import { useBulkPreflight } from "./preflight.js";
 
 const NOTES: Partial<Record<BulkKind, string>> = {
   start: "The guests start in their startup order, with its delays. Those without an order come last.",
@@ -38,9 +39,10 @@ function Outcomes({ guests, outcome }: { guests: GuestResource[]; outcome: (gues
     const { tone, text } = outcome(guest);
     return <Status tone={tone}>{text}</Status>;
   };
+  const nodeOf = (guest: GuestResource) => (findGuest(guest.vmid) ?? guest).node;
   const columns = [
     { title: "Guest", cell: guestLabel, width: 180 },
-    { title: "Node", cell: (guest: GuestResource) => guest.node, width: 100, optional: true as const },
+    { title: "Node", cell: nodeOf, width: 100, optional: true as const },
     { title: "Status", cell: status },
   ];
   return (
@@ -141,9 +143,14 @@ export function BulkDialog({
       openDialog((close) => <Results title={title} guests={guests} run={run} close={close} />);
     },
   });
+  const checked = kind === "migrate" ? guests.filter((guest) => !skipReason(kind, guest, form.values)) : [];
+  const obstacles = useBulkPreflight(checked, form.values.target);
   const outcome = (guest: GuestResource): Outcome => {
     const reason = skipReason(kind, guest, form.values);
-    return reason ? { tone: "off", text: `Will be skipped. ${reason}` } : { tone: "good", text: "Included" };
+    if (reason) return { tone: "off", text: `Will be skipped. ${reason}` };
+    const found = kind === "migrate" ? obstacles.get(guest.vmid) : [];
+    if (!found) return { tone: "busy", text: "Checking" };
+    return found.length ? { tone: "bad", text: `Will fail. ${found.join(" ")}` } : { tone: "good", text: "Included" };
   };
   const isEmpty = guests.every((guest) => skipReason(kind, guest, form.values));
   return (

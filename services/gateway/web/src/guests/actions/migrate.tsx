@@ -179,7 +179,9 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
                 onChange={() => form.patch({ target: node.name, storage: "" })}
               />
               <strong>{node.name}</strong>
-              {node.name === advice?.chosen && <Badge tone="good">Recommended</Badge>}
+              {node.name === advice?.chosen && !obstaclesOn(node.name)?.length && (
+                <Badge tone="good">Recommended</Badge>
+              )}
               <span class="muted">
                 {inMaintenance(node)
                   ? "In maintenance"

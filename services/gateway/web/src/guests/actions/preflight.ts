@@ -1,10 +1,11 @@
 // Migration requests and their preflight checks.
-import { useEffect, useState } from "preact/hooks";
+import { useEffect, useMemo, useState } from "preact/hooks";
 
 import { MigrationService } from "../../../gen/quorate/migration/v1/migration_pb.js";
 import type { GuestResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../../api/client.js";
 import { errorText, sentence } from "../../api/errors.js";
+import { runBounded } from "./bounded.js";
 import { GUEST_ERRORS } from "./rules.js";
 
 /** Targets that are checked without being selected. */
@@ -75,4 +76,20 @@ export function usePreflight(
     isQueued: (target: string) => queue.includes(target),
     repeat: () => setResults(new Map()),
   };
+}
+
+/** Checks several guests for one target, a few at a time. Returns the obstacles of those that are checked, by VMID. */
+export function useBulkPreflight(guests: GuestResource[], target: string): Map<number, string[]> {
+  const results = useMemo(() => new Map<number, string[]>(), [target]);
+  const [, render] = useState({});
+  useEffect(() => {
+    const stop = new AbortController();
+    const work = async (guest: GuestResource) => {
+      results.set(guest.vmid, await check(guest, target, ""));
+      render({});
+    };
+    void runBounded(guests, { total: 4, perKey: 2, key: ({ node }) => node }, work, stop.signal);
+    return () => stop.abort();
+  }, [results]);
+  return results;
 }
