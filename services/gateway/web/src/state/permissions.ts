@@ -43,3 +43,8 @@ export const mayActAsRoot = (): boolean => can("/", "Sys.Modify");
 
 /** Whether the user has a privilege on a guest, directly or through its pool. */
 export const canGuest = (guest: { vmid: number }, privilege: string): boolean => can(`/vms/${guest.vmid}`, privilege);
+
+/** The pools that the user's permissions name. Without `Pool.Audit`, nothing else does. */
+export const grantedPools = computed(() =>
+  [...(grants.value ?? NONE).keys()].flatMap((path) => /^\/pool\/(.+)/.exec(path)?.[1] ?? []),
+);

@@ -4,7 +4,7 @@ import { useEffect } from "preact/hooks";
 import { StatusService } from "../../../gen/quorate/config/v1/status_pb.js";
 import { type StorageResource, StorageResource_State } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../../api/client.js";
-import { can, canAny } from "../../state/permissions.js";
+import { can, canAny, grantedPools } from "../../state/permissions.js";
 import { findGuest, pools, storages } from "../../state/resources.js";
 import { bytes } from "../../ui/format.js";
 
@@ -25,17 +25,19 @@ export function storageOption({ name, shared, totalBytes, usedBytes }: StorageRe
   return { value: name, label: `${name} (${shared ? "shared, " : ""}${bytes(Number(totalBytes - usedBytes))} free)` };
 }
 
-/** The pools that a new guest may join, after "None". */
-export function poolOptions() {
-  const allowed = pools.value.filter(({ name }) => canAny(`/pool/${name}`, "VM.Allocate", "Pool.Allocate"));
-  return [{ value: "", label: "None" }, ...allowed.map(({ name }) => ({ value: name, label: name }))];
+/** The pools that a new guest may join. */
+export function joinablePools(): string[] {
+  const named = can("/pool", "Pool.Audit") ? [] : grantedPools.value;
+  const all = new Set([...pools.value.map(({ name }) => name), ...named]);
+  return [...all].filter((name) => canAny(`/pool/${name}`, "VM.Allocate", "Pool.Allocate")).sort();
 }
+
+/** These pools as options of a select field, after "None". */
+export const poolOptions = () => ["", ...joinablePools()].map((value) => ({ value, label: value || "None" }));
 
 /** The pool to propose: the preferred one if it is allowed, or any one for a user who may create guests only in pools. */
 export function defaultPool(preferred = ""): string {
-  const allowed = poolOptions()
-    .map(({ value }) => value)
-    .filter(Boolean);
+  const allowed = joinablePools();
   return allowed.includes(preferred) ? preferred : can("/vms", "VM.Allocate") ? "" : (allowed[0] ?? "");
 }
 

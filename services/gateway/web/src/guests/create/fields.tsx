@@ -1,14 +1,11 @@
 /** The fields that the forms for a VM and for a container share. Each makes its own default choice. */
 import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 
-import { PermissionService } from "../../../gen/quorate/access/v1/permission_pb.js";
-import { client } from "../../api/client.js";
 import { errorText } from "../../api/errors.js";
 import { AsyncStateField } from "../../replication/async-state.js";
 import { REPLICA_HINT, REPLICA_LABEL, replicaNodes, replicaOptions } from "../../replication/targets.js";
 import { AddStorageButton, hasSharedDisks } from "../../shell/create.js";
-import { can, canAny } from "../../state/permissions.js";
-import { findNode, findStorage, guests, inMaintenance, isRunning, onlineNodes, pools } from "../../state/resources.js";
+import { findNode, findStorage, guests, inMaintenance, isRunning, onlineNodes } from "../../state/resources.js";
 import {
   bytes,
   CheckField,
@@ -20,6 +17,7 @@ import {
   TextField,
   useQuery,
 } from "../../ui/index.js";
+import { joinablePools } from "../actions/choices.js";
 import type { Choice } from "../config/inputs.js";
 import { storageOf } from "../config/model.js";
 import { diskStorages, type Image, imageChoice, mayUseNat, useBridges } from "../config/sources.js";
@@ -114,36 +112,21 @@ function nodesByLoad(): { name: string; label: string }[] {
     .sort((a, b) => a.load - b.load || (running.get(a.name) ?? 0) - (running.get(b.name) ?? 0));
 }
 
-/** The pools in which the user can create a guest. Without `Pool.Audit`, only the permissions name them. */
-function usePools(): string[] | undefined {
-  const seesAll = can("/pool", "Pool.Audit");
-  const granted = useQuery(
-    (signal) => client(PermissionService).getPermissions({ omitInherited: true }, { signal }),
-    [],
-    { enabled: !seesAll },
-  );
-  if (granted.loading) return undefined;
-  const named =
-    granted.data?.paths.flatMap(({ path }) => (path.startsWith("/pool/") ? [path.slice("/pool/".length)] : [])) ?? [];
-  const all = new Set([...pools.value.map((pool) => pool.name), ...named]);
-  return [...all].filter((name) => canAny(`/pool/${name}`, "VM.Allocate", "Pool.Allocate")).sort();
-}
-
 /** The node and the pool. `only` lists the nodes that can host the guest, and `why` says what the others lack. */
 export function Placement<V extends Common>({ form, only, why }: Props<V> & { only?: string[]; why: string }) {
   const nodes = nodesByLoad().map(({ name, label }) =>
     only && !only.includes(name) ? { value: name, label: `${name} (${why})`, disabled: true } : { value: name, label },
   );
-  const names = usePools();
+  const names = joinablePools();
   const needsPool = !mayOnNew({ ...form.values, pool: "" }, "VM.Allocate");
-  const choices = names && [
+  const choices = [
     ...(needsPool ? [] : [{ value: "", label: "None" }]),
     ...names.map((value) => ({ value, label: value })),
   ];
   return (
     <FieldRow>
       <AutoSelect form={form} name="node" label="Node" options={nodes} />
-      {(form.values.pool !== "" || (names && names.length > 0)) && (
+      {(form.values.pool !== "" || names.length > 0) && (
         <AutoSelect form={form} name="pool" label="Pool" options={choices} required={needsPool} />
       )}
     </FieldRow>
