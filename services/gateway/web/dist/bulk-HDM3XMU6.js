@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-77LP5BEJ.js";import"./chunk-HCNMQARZ.js";import"./chunk-LYRYDGKW.js";import"./chunk-EI37L6ZX.js";import"./chunk-A4PQW4LT.js";import"./chunk-MWPBC2NT.js";import"./chunk-H44SWT4V.js";import"./chunk-SJJEXKM3.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as BULK,b as BulkActions};

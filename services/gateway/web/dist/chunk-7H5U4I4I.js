@@ -1,0 +1,1 @@
+var t=({rootPassword:r,rootCode:o})=>({"quorate-root-password-bin":btoa(String.fromCharCode(...new TextEncoder().encode(r))),...o?{"quorate-second-factor":o.replace(/[^!-~]/g,"")}:{}});export{t as a};

@@ -1,1 +1,0 @@
-import{fa as n,i as e,n as r}from"./chunk-EI37L6ZX.js";var m=t=>({node:o})=>o.state===2?e(n,{title:`${o.name} is offline`,icon:"node"}):e(t,{node:o.name},o.name),a=({query:t})=>e(r,{icon:"refresh",onClick:t.reload,children:"Reload"});export{m as a,a as b};

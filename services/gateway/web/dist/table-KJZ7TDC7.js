@@ -1,1 +1,0 @@
-import{a}from"./chunk-E7R26ORX.js";import"./chunk-232FOE36.js";import"./chunk-62TKDJMJ.js";import"./chunk-4RQ7NQYZ.js";import"./chunk-53I5FGKR.js";import"./chunk-EI37L6ZX.js";import"./chunk-A4PQW4LT.js";import"./chunk-MWPBC2NT.js";import"./chunk-H44SWT4V.js";import"./chunk-SJJEXKM3.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as TaskTable};
