@@ -22,6 +22,7 @@ pub mod advice;
 pub mod cloud_init;
 pub mod config;
 pub mod container;
+pub mod creation;
 pub mod drive;
 pub mod import;
 pub mod keys;
