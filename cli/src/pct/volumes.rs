@@ -9,8 +9,8 @@ use serde_json::json;
 use super::commands::CONTAINER;
 use crate::{client::Client, error::Error, exit::Exit, output::Output, qm};
 
-/// Time for checking and growing a file system.
-const RESIZE: Duration = Duration::from_secs(30 * 60);
+/// Time for checking and growing a file system. On LVM, the new part is overwritten first.
+const RESIZE: Duration = Duration::from_secs(24 * 3600);
 
 /// Grow a volume of a container and its file system, even while the container is running.
 #[derive(Debug, clap::Args)]

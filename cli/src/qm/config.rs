@@ -17,7 +17,7 @@ use crate::{
 
 /// Time for what makes or deletes disks.
 const DISKS: Duration = Duration::from_secs(60);
-/// Time for copying an image of any size.
+/// Time for copying or erasing an image of any size.
 const IMPORT: Duration = Duration::from_secs(24 * 3600);
 pub(super) const MACHINE: GuestType = GuestType::VirtualMachine;
 
@@ -117,7 +117,10 @@ pub(super) async fn create(args: &CreateArgs, client: &Client, out: &mut Output<
 
 /// The default deadline of a create or set with these options.
 fn disk_timeout(options: &[String]) -> Duration {
-    if options.iter().any(|word| word.contains(import::OPTION)) { IMPORT } else { DISKS }
+    // `STORAGE:SIZE`. On LVM, a new disk is overwritten.
+    let is_new = |part: &str| part.split_once(':').is_some_and(|(_, size)| size.parse::<f64>().is_ok());
+    let writes_disk = |word: &String| word.contains(import::OPTION) || word.split([',', '=']).any(is_new);
+    if options.iter().any(writes_disk) { IMPORT } else { DISKS }
 }
 
 /// Makes a guest of either type; a container is filled from a template.

@@ -13,8 +13,8 @@ use tonic::Request;
 
 use crate::{archive::follow, client::Client, error::Error, exit::Exit, output::Output};
 
-/// The default deadline of a resize.
-const RESIZE: Duration = Duration::from_secs(60);
+/// The default deadline of a resize. On LVM, the new part is overwritten.
+const RESIZE: Duration = Duration::from_secs(24 * 3600);
 
 /// Import, move, find, grow or unlink the disks of a VM.
 #[derive(Debug, clap::Args)]

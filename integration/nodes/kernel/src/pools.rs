@@ -19,7 +19,7 @@ pub fn lvm(script: &str) -> String {
 
 /// Attaches the file `$TMPDIR/NAME.img` to a loop device, and returns that.
 #[track_caller]
-fn disk(name: &str, mebibytes: u64) -> String {
+pub fn disk(name: &str, mebibytes: u64) -> String {
     sh(&format!(
         r#"truncate -s {mebibytes}M "$TMPDIR/{name}.img"; losetup --find --show "$TMPDIR/{name}.img""#
     ))

@@ -92,6 +92,11 @@ pub trait Plugin: Debug + Send + Sync {
     /// Creates a volume of at least `bytes`, a multiple of 512. LVM, ZFS and RBD round the size up.
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error>;
 
+    /// Overwrites what a newly allocated volume holds of deleted ones. A volume that a copy fills completely does not need this.
+    fn erase_new(&self, _volume: &VolumeId) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Whether the unwritten parts of a new volume read as zeroes. If not, a copy must write its zeroes too.
     fn zeroes_new_volumes(&self) -> bool {
         true
@@ -104,7 +109,7 @@ pub trait Plugin: Debug + Send + Sync {
     /// as overwriting the volume.
     fn free(&self, volume: &VolumeId) -> Result<bool, Error>;
 
-    /// Grows a volume to at least `bytes`. A guest may have an [`Access::Device`] or [`Access::Directory`] open.
+    /// Grows a volume to at least `bytes`; the new part reads as zeroes. A guest may have an [`Access::Device`] or [`Access::Directory`] open.
     fn resize(&self, volume: &VolumeId, bytes: u64) -> Result<(), Error>;
 
     /// Creates, applies or deletes a snapshot of a volume. A guest may have the volume open while a

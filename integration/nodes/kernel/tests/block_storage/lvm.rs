@@ -15,7 +15,12 @@ fn on_other_node(command: &str) {
 
 /// Whether the first 4 MiB of data on a physical volume are zeroes.
 fn is_erased(device: &str) -> bool {
-    sh(&format!("dd if={device} bs=1M skip=1 count=4 iflag=direct | tr -d '\\000' | wc -c")) == "0"
+    nonzero_bytes(&format!("{device} skip=1 count=4")) == "0"
+}
+
+/// Counts the bytes of a device that are not zero. Operands of `dd`, in MiB, may follow its path.
+fn nonzero_bytes(input: &str) -> String {
+    sh(&format!("dd if={input} bs=1M iflag=direct | tr -d '\\000' | wc -c"))
 }
 
 fn check_shared_group() -> Result<(), Error> {
@@ -35,7 +40,12 @@ fn check_shared_group() -> Result<(), Error> {
     plugin.resize(&disk, 12 * MIB)?;
     assert_eq!(guest.seek(SeekFrom::End(0)).ok(), Some(12 * MIB));
     let space = plugin.status()?;
-    assert_eq!((space.total_bytes, space.free_bytes, lock.acquired.load(SeqCst)), (64 * MIB, 52 * MIB, 2));
+    assert_eq!((space.total_bytes, space.free_bytes, lock.acquired.load(SeqCst)), (64 * MIB, 52 * MIB, 7));
+    assert_eq!(
+        nonzero_bytes("/dev/my-san/vm-100-disk-0 skip=8"),
+        "0",
+        "the new extents were another guest's"
+    );
     assert_fails(plugin.allocate(&next("101"), 56 * MIB), "storage 's' is full");
     assert_fails(plugin.resize(&disk, 80 * MIB), "storage 's' is full");
     assert_fails(plugin.allocate(&exact("vm-100-disk-0"), MIB), "already exists");
@@ -131,6 +141,17 @@ fn long_only_own_volumes_are_listed_and_an_interrupted_wipe_resumes() -> Result<
     }
 
     let disk = id("vm-100-disk-0");
+    write(&plugin.open(&disk)?, b"data");
+    plugin.erase_new(&disk)?;
+    assert!(is_erased(&device));
+    {
+        let _killed = Replaced::new("blkdiscard", KILLED_BEFORE);
+        assert_fails(plugin.resize(&disk, 8 * MIB), "blkdiscard failed: signal: 9");
+    }
+    assert_eq!(plugin.describe(&disk)?.virtual_bytes, 4 * MIB);
+    // A guest's group with the name of the host's, on a device that has the name of a zvol.
+    let inner = kernel_tests::pools::disk("inner", 8);
+    lvm(&format!("vgcreate --devices {inner} san {inner}; cp -a {inner} /dev/zd16"));
     write(&plugin.open(&disk)?, b"data");
     {
         let _killed = Replaced::new("blkdiscard", KILLED_BEFORE);

@@ -135,7 +135,8 @@ async fn fit_to_storage(
 async fn allocate_cloud_init_volume(guests: &Guests, vmid: Vmid, volume: &VolumeId) -> Result<bool, Error> {
     match guests.volumes.allocate(volume.storage(), vmid, VOLUME_BYTES, None, volume.name()).await {
         Err(VolumeError::VolumeExists(_)) => Ok(false),
-        allocated => Ok(allocated.map(|_| true)?),
+        Err(error) => Err(error.into()),
+        Ok(_) => Ok(guests.volumes.erase_or_free(volume).await.map(|()| true)?),
     }
 }
 

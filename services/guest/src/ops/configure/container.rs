@@ -40,6 +40,7 @@ pub(crate) async fn allocate_for(
         let has_subvolumes = guests.storages.storage_entry(storage).await?.capabilities().has_subvolumes;
         let format = if has_subvolumes && !is_image { Format::Subvol } else { Format::Raw };
         let (volume, bytes) = guests.volumes.allocate_in(operation, storage, bytes, Some(format)).await?;
+        guests.volumes.erase_new(&volume).await?;
         let path = guests.volumes.volume_path(&volume).await?;
         Ok::<_, Error>(Located { mount: mount.on(volume, bytes), path })
     };

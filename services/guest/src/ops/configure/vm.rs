@@ -172,5 +172,7 @@ async fn allocate_disk(
 ) -> Result<(VolumeId, u64), Error> {
     let format: Option<Format> = options.get("format").map(str::parse).transpose()?;
     guests.storages.check_content(storage, GuestKind::Vm).await?;
-    Ok(guests.volumes.allocate_in(operation, storage, bytes, format).await?)
+    let (volume, bytes) = guests.volumes.allocate_in(operation, storage, bytes, format).await?;
+    guests.volumes.erase_new(&volume).await?;
+    Ok((volume, bytes))
 }

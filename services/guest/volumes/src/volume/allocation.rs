@@ -64,6 +64,19 @@ impl Volumes {
         Ok((volume, usage.virtual_bytes))
     }
 
+    /// Overwrites what a new volume holds of deleted ones. Every volume needs this that no copy fills before a guest can read it.
+    pub async fn erase_new(&self, volume: &VolumeId) -> Result<(), Error> {
+        self.storages.with_plugin(volume, |plugin, volume| plugin.erase_new(volume)).await
+    }
+
+    /// Like [`Self::erase_new`], for a volume that no operation owns. It is deleted if that fails.
+    pub async fn erase_or_free(&self, volume: &VolumeId) -> Result<(), Error> {
+        let erase = |plugin: &dyn Plugin, volume: &VolumeId| {
+            plugin.erase_new(volume).inspect_err(|_| drop(plugin.free(volume)))
+        };
+        self.storages.with_plugin(volume, erase).await
+    }
+
     /// Creates a linked clone of a base image, which `operation` owns.
     pub async fn link(&self, operation: &Operation, base: &VolumeId) -> Result<VolumeId, Error> {
         let (storage, base, vmid) =

@@ -22,7 +22,10 @@ use quorate_formats::{
     storage::{Storage, is_lvm_name},
 };
 
-use super::report::{self, LogicalVolume, Volumes};
+use super::{
+    filter,
+    report::{self, LogicalVolume, Volumes},
+};
 use crate::{
     ClusterLock, Error, Host, Image, LOCK_VALIDITY, Name, Space, Usage, names,
     tool::{self, Tool},
@@ -44,6 +47,8 @@ const FULL_MESSAGES: [&str; 3] = ["insufficient free", "insufficient suitable", 
 pub(super) struct Group {
     pub(super) storage: String,
     pub(super) name: String,
+    /// The value of `--config` that hides the disks of guests.
+    filter: String,
     /// Present if other nodes use the group too.
     cluster_lock: Option<Arc<dyn ClusterLock>>,
 }
@@ -67,6 +72,7 @@ impl Group {
         Ok(Self {
             storage: entry.name.clone(),
             name: setting(entry, "vgname")?,
+            filter: filter::of_host(&entry.name)?,
             cluster_lock: entry.is_shared().then(|| host.cluster_lock.clone()),
         })
     }
@@ -92,6 +98,10 @@ impl Group {
 
     /// An LVM command.
     pub(super) fn tool(&self, program: &'static str) -> Tool {
+        self.unfiltered_tool(program).option("--config", &self.filter)
+    }
+
+    fn unfiltered_tool(&self, program: &'static str) -> Tool {
         let tool = Tool::new(&self.storage, program, "lvm2").env("LVM_SUPPRESS_FD_WARNINGS", "1");
         // Only with this variable does LVM create device nodes itself.
         if tool::has_udev() { tool } else { tool.env("DM_DISABLE_UDEV", "1") }
@@ -123,6 +133,12 @@ impl Group {
     pub(super) fn uuid(&self, volume: &VolumeId) -> Result<String, Error> {
         let mut uuids = self.report("lvs", report::UUID_FIELDS, report::uuids)?;
         uuids.remove(lv_name(volume)?).ok_or_else(|| Error::Missing(volume.to_string()))
+    }
+
+    /// The physical extents of an LV, each range as `DEVICE:FIRST-LAST`.
+    pub(super) fn extents(&self, name: &str) -> Result<Vec<String>, Error> {
+        let found = self.report("lvs", report::EXTENT_FIELDS, report::extents)?.remove(name);
+        found.filter(|ranges| !ranges.is_empty()).ok_or_else(|| Error::Missing(self.qualified(name)))
     }
 
     fn report<T>(
@@ -229,10 +245,17 @@ impl Group {
         self.change(volume, self.tool("lvremove").args(&["--force"]).value(self.qualified(name)))
     }
 
-    pub(super) fn extend(&self, volume: &VolumeId, lv: &LogicalVolume, bytes: u64) -> Result<(), Error> {
+    /// Grows an LV to at least `bytes`. If `ranges` from [`Self::extents`] are given, it takes only those extents.
+    pub(super) fn extend(
+        &self,
+        volume: &VolumeId,
+        lv: &LogicalVolume,
+        bytes: u64,
+        ranges: &[String],
+    ) -> Result<(), Error> {
         let Some(bytes) = names::grown_size(volume, lv.bytes, bytes, lv.extent_bytes)? else { return Ok(()) };
         let lvextend = self.tool("lvextend").option("--size", format!("{bytes}b"));
-        self.change(volume, lvextend.value(self.qualified(&lv.name)))
+        self.change(volume, ranges.iter().fold(lvextend.value(self.qualified(&lv.name)), Tool::value))
     }
 
     pub(super) fn usage(&self, lv: &LogicalVolume) -> Usage {
@@ -301,7 +324,7 @@ impl Group {
         if self.volumes()?.get(name).is_some_and(LogicalVolume::is_active) {
             return Ok(());
         }
-        self.tool("dmsetup").args(&["remove", "--retry"]).value(mapped).run(volume).map(drop)
+        self.unfiltered_tool("dmsetup").args(&["remove", "--retry"]).value(mapped).run(volume).map(drop)
     }
 }
 

@@ -5,8 +5,10 @@
 //! | `thick.rs` | `lvm`: fully allocated LVs, in a volume group that several nodes may share |
 //! | `thin.rs` | `lvmthin`: thin LVs, with snapshots and clones |
 //! | `group.rs` | the commands that both run |
+//! | `filter.rs` | hiding the disks of guests from those commands |
 //! | `report.rs` | the output of `lvs` and `vgs` |
 
+mod filter;
 mod group;
 mod report;
 mod thick;

@@ -13,6 +13,8 @@ pub(super) const VOLUME_FIELDS: &str =
     "lv_name,lv_attr,lv_size,vg_extent_size,pool_lv,origin,data_percent,metadata_percent,lv_tags";
 /// The fields that [`uuids`] reads.
 pub(super) const UUID_FIELDS: &str = "lv_name,lv_uuid";
+/// The fields that [`extents`] reads.
+pub(super) const EXTENT_FIELDS: &str = "lv_name,seg_pe_ranges";
 /// The fields that [`space`] reads.
 pub(super) const SPACE_FIELDS: &str = "vg_size,vg_free";
 
@@ -113,6 +115,16 @@ pub(super) fn uuids(json: &str) -> Option<BTreeMap<String, String>> {
     report["report"][0]["lv"].as_array()?.iter().map(pair).collect()
 }
 
+/// Parses the output of `lvs`, which has a row for each segment, into the ranges of extents of each LV, by its name.
+pub(super) fn extents(json: &str) -> Option<BTreeMap<String, Vec<String>>> {
+    let (report, mut found) = (serde_json::from_str::<Value>(json).ok()?, BTreeMap::<_, Vec<_>>::new());
+    for row in report["report"][0]["lv"].as_array()? {
+        let ranges = row["seg_pe_ranges"].as_str()?.split_whitespace().map(str::to_owned);
+        found.entry(row["lv_name"].as_str()?.to_owned()).or_default().extend(ranges);
+    }
+    Some(found)
+}
+
 /// Parses the output of `vgs` for one volume group.
 pub(super) fn space(json: &str) -> Option<Space> {
     let report: Value = serde_json::from_str(json).ok()?;
@@ -140,6 +152,14 @@ mod tests {
             "pool_lv": "", "origin": "", "data_percent": percent, "metadata_percent": "10.94", "lv_tags": "",
         });
         volumes(&json!({ "report": [{ "lv": [row] }] }).to_string())?.remove("data")
+    }
+
+    #[test]
+    fn the_extents_of_all_segments_are_collected() {
+        let rows = [("a", "/dev/sda:0-1"), ("b", "/dev/sda:6-14"), ("b", "/dev/sda:2-2 /dev/sdb:2-2")]
+            .map(|(name, ranges)| json!({ "lv_name": name, "seg_pe_ranges": ranges }));
+        let found = extents(&json!({ "report": [{ "lv": rows }] }).to_string()).unwrap();
+        assert_eq!(found["b"], ["/dev/sda:6-14", "/dev/sda:2-2", "/dev/sdb:2-2"]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The plugin for `lvm` storages: fully allocated LVs, without snapshots or base images.
 //!
 //! With `saferemove`, a volume is renamed `del-NAME` while it is overwritten. If that is interrupted, it is still listed as
-//! `NAME` so that it can be freed again, but no guest can open it.
+//! `NAME` so that it can be freed again, but no guest can open it. A resize zeroes its new extents in an LV of that name too.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -93,6 +93,22 @@ impl Thick {
         }
     }
 
+    /// Zeroes `bytes` of free space, and returns those extents. They are in the LV `del-NAME` meanwhile, so that an
+    /// interruption leaves none of their former data in the volume.
+    fn erase_free_extents(&self, volume: &VolumeId, bytes: u64) -> Result<Vec<String>, Error> {
+        self.wipe(volume)?;
+        let name = format!("{WIPE_PREFIX}{}", volume.file_name());
+        let lvcreate = self
+            .group
+            .lvcreate(&name)
+            .args(&["--activate", "n", "--zero", "n", "--setautoactivation", "n"])
+            .option("--size", format!("{bytes}b"));
+        self.group.change(volume, lvcreate.value(&self.group.name))?;
+        let erased = self.group.extents(&name).and_then(|ranges| self.wipe(volume).map(|()| ranges));
+        // The first error explains a second one.
+        erased.inspect_err(|_| drop(self.group.remove(volume, &name)))
+    }
+
     fn unsupported<T>(&self, feature: &str) -> Result<T, Error> {
         let reason = format!("the type lvm has no {feature}; move the volume to another type of storage");
         Err(Error::unusable(&self.group.storage, reason))
@@ -169,6 +185,16 @@ impl Plugin for Thick {
         self.group.zero_tail(self.group.allocate(name, |_| Ok(()), arguments)?, bytes)
     }
 
+    fn erase_new(&self, volume: &VolumeId) -> Result<(), Error> {
+        let bytes = self.intact(volume)?.bytes;
+        for step in 0..bytes.div_ceil(WIPE_STEP_BYTES) {
+            // Each step opens it again, as the extents of a deleted LV can go to another guest.
+            let (image, start) = (self.open(volume)?, step * WIPE_STEP_BYTES);
+            self.group.zero(volume, &image, start..bytes.min(start + WIPE_STEP_BYTES))?;
+        }
+        Ok(())
+    }
+
     fn zeroes_new_volumes(&self) -> bool {
         false
     }
@@ -196,7 +222,15 @@ impl Plugin for Thick {
     }
 
     fn resize(&self, volume: &VolumeId, bytes: u64) -> Result<(), Error> {
-        self.group.extend(volume, &self.intact(volume)?, bytes)
+        let lv = self.intact(volume)?;
+        let Some(grown) = names::grown_size(volume, lv.bytes, bytes, lv.extent_bytes)? else { return Ok(()) };
+        let ranges = self.erase_free_extents(volume, grown - lv.bytes)?;
+        match self.group.extend(volume, &lv, grown, &ranges) {
+            Err(Error::Full { .. }) => {
+                Err(Error::failed(volume, "the erased extents were taken, or do not suit its layout; retry"))
+            }
+            extended => extended,
+        }
     }
 
     fn snapshot(&self, _volume: &VolumeId, _action: SnapshotAction, _name: &str) -> Result<(), Error> {

@@ -253,7 +253,7 @@ impl Plugin for Thin {
     }
 
     fn resize(&self, volume: &VolumeId, bytes: u64) -> Result<(), Error> {
-        self.group.extend(volume, self.find(&self.group.volumes()?, volume)?, bytes)
+        self.group.extend(volume, self.find(&self.group.volumes()?, volume)?, bytes, &[])
     }
 
     fn snapshot(&self, volume: &VolumeId, action: SnapshotAction, name: &str) -> Result<(), Error> {
