@@ -36,7 +36,11 @@ pub static STORAGE: SectionSchema = SectionSchema {
         implemented("nodes", Any, "the nodes that may use the storage"),
         implemented("disable", Boolean, "no node may use the storage"),
         implemented("shared", Boolean, "migration does not copy its volumes"),
-        implemented("is_mountpoint", Any, "the storage is offline unless it is mounted"),
+        implemented(
+            "is_mountpoint",
+            Any,
+            "the storage is offline unless it is mounted; by default, each node requires the mount on which it has seen the storage",
+        ),
         implemented(
             "mkdir create-base-path create-subdirs",
             Boolean,

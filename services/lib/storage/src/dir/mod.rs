@@ -2,7 +2,7 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `location.rs`, `mount.rs` | the storage's directory, and what must be mounted there |
+//! | `location.rs`, `mount.rs`, `known_mount.rs` | the storage's directory, and what must be mounted there |
 //! | `share.rs` | mounting NFS and CIFS |
 //! | `confinement.rs` | the check that an image refers to no file outside its storage |
 //! | `files.rs` | naming, creating, renaming and deleting image files |
@@ -10,6 +10,7 @@
 
 pub(crate) mod confinement;
 mod files;
+mod known_mount;
 pub(crate) mod location;
 mod mount;
 pub(crate) mod share;
@@ -72,6 +73,7 @@ impl Directory {
         let unusable = |reason: String| Error::unusable(&entry.name, reason);
         let location = Location::of(entry).map_err(unusable)?;
         share::ensure_mounted(entry, &location, host)?;
+        known_mount::check(&host.root, entry, &location).map_err(unusable)?;
         mount::check_online(&host.root, &location).map_err(unusable)?;
         // The settings check reports other values of these two keys.
         let format = entry.settings.get("format").and_then(|format| format.parse().ok());
