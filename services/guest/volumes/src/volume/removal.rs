@@ -114,7 +114,7 @@ pub(super) fn file_of(storages: &StorageConfig, volume: &VolumeId) -> Option<Pat
 }
 
 /// The server's name for a path below the mount point of a share. Each storage mounts its share at a path of its own.
-fn on_share(storages: &StorageConfig, path: &Path) -> Option<PathBuf> {
+pub(crate) fn on_share(storages: &StorageConfig, path: &Path) -> Option<PathBuf> {
     storages.all().iter().find_map(|entry| {
         let setting = |key: &str| entry.settings.get(key);
         let directory = match entry.kind.as_str() {
@@ -184,10 +184,14 @@ impl VolumeUsers {
         self.owners.contains(&vmid)
     }
 
+    /// Whether the configuration of the guest that a volume is named for refers to it.
+    pub fn is_named_by_owner(&self, volume: &VolumeId) -> bool {
+        self.check_those(volume, |user| Some(user.vmid) == volume.owner()).is_err()
+    }
+
     /// Rejects a volume that its owner has given up and another guest refers to.
     pub fn check_not_taken_over(&self, volume: &VolumeId) -> Result<(), Error> {
-        let is_kept = self.check_those(volume, |user| Some(user.vmid) == volume.owner()).is_err();
-        if is_kept { Ok(()) } else { self.check(volume, None) }
+        if self.is_named_by_owner(volume) { Ok(()) } else { self.check(volume, None) }
     }
 
     /// Whether a volume's ID names a base image that no line of its owner names.
