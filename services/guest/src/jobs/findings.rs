@@ -20,7 +20,7 @@ use quorate_formats::{
         record::{DIRECTORY, RunResult},
     },
     paths::{JOBS_CFG, USER_CFG},
-    settings::excerpt,
+    settings::{STORAGE, excerpt},
     storage::StorageConfig,
 };
 use quorate_proto::guest::v1::BackupRequest;
@@ -139,11 +139,25 @@ fn blocked(id: &str, cause: &str, remedy: &str) -> Finding {
     error(Reason::BackupJobBlocked, "", &format!("job:{id}"), reason, remedy)
 }
 
+/// Whether a job selects a guest, and has a destination that can take its archive. `defaults` are those of `this_node`.
+pub(super) fn covers(
+    job: &Job,
+    guest: Guest<'_>,
+    storages: &StorageConfig,
+    (this_node, defaults): (&str, &Defaults),
+) -> bool {
+    // Only a guest's own node knows its default destination.
+    let destination =
+        if guest.node == this_node { Some(Destination::of(job, defaults)) } else { Destination::named(job) };
+    selects(job, guest)
+        && !matches!(destination, Some(Destination::Storage(name)) if of_storage("", name, &[guest], storages).is_some())
+}
+
 /// A storage that is only offline has a finding of its own.
 fn of_storage(id: &str, name: &str, selected: &[Guest<'_>], storages: &StorageConfig) -> Option<Finding> {
     let (fault, remedy) = match storages.get(name) {
         None => ("does not exist".to_owned(), "add it with 'pvesm add'".to_owned()),
-        Some(entry) if !entry.capabilities().has_files => {
+        Some(entry) if !STORAGE.implements(&entry.kind) || !entry.capabilities().has_files => {
             ("cannot hold backups".to_owned(), "replace it with a directory or a share".to_owned())
         }
         Some(entry) if !entry.content().contains(&"backup") => {

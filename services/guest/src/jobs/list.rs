@@ -10,8 +10,11 @@ use quorate_proto::guest::v1::{
     BackupJob, BackupJobGuest, BackupRun, BackupRunState, ConfigEntry, ListBackupJobsResponse,
 };
 
-use super::view::{Records, View};
-use crate::{error::Error, registry::Guests};
+use super::{
+    findings::covers,
+    view::{Records, View},
+};
+use crate::{error::Error, ops::backup::plan::read_defaults, registry::Guests};
 
 /// The backup jobs of the cluster.
 pub(crate) async fn backup_jobs(guests: &Guests) -> Result<ListBackupJobsResponse, Error> {
@@ -21,7 +24,10 @@ pub(crate) async fn backup_jobs(guests: &Guests) -> Result<ListBackupJobsRespons
     let definitions = view.definitions.as_ref().map_err(|error| Error::JobConfig(error.clone()))?;
     let running = definitions.iter().filter(|definition| definition.is_enabled);
     let running: Vec<_> = running.filter_map(|definition| definition.job.as_ref().ok()).collect();
-    let not_backed_up = view.guests().filter(|guest| !running.iter().any(|job| selects(job, *guest)));
+    let (storages, defaults) = (guests.storages.storage_config().await?, read_defaults(guests).await);
+    let not_backed_up = view
+        .guests()
+        .filter(|guest| !running.iter().any(|job| covers(job, *guest, &storages, (&guests.node, &defaults))));
     Ok(ListBackupJobsResponse {
         jobs: definitions.iter().map(|definition| describe(definition, &view, &records)).collect(),
         not_backed_up: not_backed_up.map(|guest| guest.vmid.get()).collect(),
@@ -84,4 +90,30 @@ fn describe_guest(guest: Guest<'_>, state: JobState) -> BackupJobGuest {
 
 fn timestamp(seconds: i64) -> prost_types::Timestamp {
     prost_types::Timestamp { seconds, nanos: 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_job_covers_a_guest_only_if_its_storage_can_take_the_archive() {
+        let configd = FakeStore::default();
+        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
+        configd.put("nodes/hp2/qemu-server/101.conf", "memory: 16\n");
+        configd.put(
+            "storage.cfg",
+            "dir: usb\n\tpath /usb\n\tcontent backup\n\tnodes hp1\n\ndir: iso\n\tpath /iso\n\tcontent iso\n\n\
+             pbs: remote\n\tserver a\n\tdatastore b\n\tcontent backup\n",
+        );
+        let (_root, guests) = guests("hp1", &configd);
+        let both = &[100, 101][..];
+        for (storage, expected) in
+            [("local", &[][..]), ("usb", &[101]), ("iso", both), ("remote", both), ("gone", both)]
+        {
+            configd.put("jobs.cfg", format!("vzdump: a\n\tschedule daily\n\tall 1\n\tstorage {storage}\n"));
+            assert_eq!(backup_jobs(&guests).await.unwrap().not_backed_up, expected, "{storage}");
+        }
+    }
 }
