@@ -70,7 +70,7 @@ pub(crate) struct PendingArgs {
 #[command(after_long_help = crate::key_help::CONTAINER.clone() + "
 Examples:
   pct set 101 --memory 1024 --onboot 1
-  pct set 101 --mp0 local:20,mp=/var/lib/data,backup=1 --mp1 /srv/media,mp=/media,ro=1
+  pct set 101 --mp0 local:20,mp=/var/lib/data --mp1 /srv/media,mp=/media,ro=1
   pct set 101 --delete net1,startup")]
 pub(crate) struct SetArgs {
     /// Container ID

@@ -289,7 +289,7 @@ fn long_a_containers_snapshots_on_zfs_and_lvm_are_complete_and_leave_nothing_beh
     cluster.put("storage.cfg", &format!("{LOCAL}lvmthin: thin\n{THIN}\nzfspool: zfs\n{ZFS}"));
     let pct = |arguments: &str| cluster.on(1, &format!("pct {arguments}"));
     cluster.on(1, CREATE_TEMPLATE);
-    pct("create 200 local:vztmpl/idle.tar --rootfs local:0.016 --mp0 thin:0.008,mp=/data");
+    pct("create 200 local:vztmpl/idle.tar --rootfs local:0.016 --mp0 thin:0.008,mp=/data,backup=0");
     pct("move-volume 200 rootfs zfs --delete");
     assert!(pct("config 200").contains("rootfs: zfs:vm-200-disk-0,"), "it stays a raw image");
     pct("start 200");

@@ -45,14 +45,10 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         hook,
     } = dump;
     let (mut mounts, mut archived) = (Mount::all(config).map_err(Error::setting(vmid))?, portable(config));
-    // A restore must not delete a volume of which the archive has no file.
-    for mount in mounts.iter_mut().filter(|mount| mount.key != ROOTFS && exclusions.covers(&mount.target)) {
+    for mount in mounts.iter_mut().filter(|mount| mount.key != ROOTFS && !mount.is_of_host()) {
+        mount.is_backed_up &= !exclusions.covers(&mount.target);
         let line = config.get(&mount.key).unwrap_or_default();
-        archived.set(
-            &mount.key,
-            &property::replace_values(line, |part| (part.key == Some("backup")).then(|| "0".to_owned())),
-        );
-        mount.is_backed_up = false;
+        archived.set(&mount.key, &with_backup_flag(line, mount.is_backed_up));
     }
     let (included, omitted): (Vec<Mount>, Vec<Mount>) =
         mounts.into_iter().partition(|mount| mount.is_backed_up);
@@ -110,6 +106,16 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         stored.map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
     };
     relay::run(produce, store).await
+}
+
+/// The line of a mount point in an archive, which states whether the archive has its files. A restore must not delete a volume
+/// of which it has none, and in the archives of Proxmox VE and of releases up to 0.2.1, a missing option means that.
+fn with_backup_flag(line: &str, is_archived: bool) -> String {
+    let flag = u8::from(is_archived).to_string();
+    match property::find(line, "backup") {
+        Some(_) => property::replace_values(line, |part| (part.key == Some("backup")).then(|| flag.clone())),
+        None => format!("{line},backup={flag}"),
+    }
 }
 
 /// Replaces each volume with a snapshot, or else with a point-in-time copy beside its file or the `archive`. Returns the copies.
@@ -190,4 +196,16 @@ fn compress(chunks: &mut Chunks, mut compressor: Compressor) -> std::io::Result<
         }
     }
     compressor.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archived_line_states_whether_its_files_are_there() {
+        assert_eq!(with_backup_flag("s:a,mp=/a", true), "s:a,mp=/a,backup=1");
+        assert_eq!(with_backup_flag("s:a,mp=/a", false), "s:a,mp=/a,backup=0");
+        assert_eq!(with_backup_flag("s:a,backup=1,mp=/a", false), "s:a,backup=0,mp=/a");
+    }
 }

@@ -26,7 +26,7 @@ const COMMON: [&str; 9] = [
 ];
 /// LXC creates the device nodes, which an unprivileged tar could not.
 const NOT_EXTRACTED: [&str; 4] = ["./dev/*", "dev/*", "lost+found", DIRECTORY];
-/// Directories whose contents are not archived, unless a volume with `backup=1` is mounted there. Source: vzdump(1).
+/// Directories whose contents are not archived, unless a volume that is backed up is mounted there. Source: vzdump(1).
 pub(crate) const TEMPORARY: [&str; 2] = ["tmp", "var/tmp"];
 const NOT_ARCHIVED: [&str; 1] = ["./var/run/?*.pid"];
 const CHUNK_BYTES: usize = 1 << 20;

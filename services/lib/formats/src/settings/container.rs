@@ -176,8 +176,12 @@ static MOUNT_POINT: Schema = strict(&[
     .open(User),
     implemented("mp", Any, "the path in the container").open(UserText),
     implemented("size", Any, "the size of the volume that a restore allocates").open(User),
-    implemented("backup", Boolean, "backups include the volume; never a directory or device of the host")
-        .open(User),
+    implemented(
+        "backup",
+        Boolean,
+        "0 excludes the volume from backups, which never include a directory or device of the host",
+    )
+    .open(User),
     implemented("ro", Boolean, "read-only").open(User),
     implemented("shared", False, "the default").open(User),
     implemented("shared", True, "all nodes have it, so a migration does not copy it"),

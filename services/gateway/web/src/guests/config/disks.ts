@@ -35,7 +35,7 @@ export function showVolume(key: string, value?: string): string {
     return volume === "none" ? "No disc" : storage ? `${fileOf(volume)} on ${storage}` : volume;
   }
   const size = sizeBytes(properties.get("size"));
-  const isBackedUp = isOn(properties.get("backup"), stem(key) !== "mp");
+  const isBackedUp = isOn(properties.get("backup"), !(stem(key) === "mp" && volume.startsWith("/")));
   return joined(
     properties.get("mp"),
     storage ? `${size ? `${bytes(size)} on` : "On"} ${storage}` : volume,
@@ -130,7 +130,7 @@ export const mountInputs = (key: string): Input[] => [
     required: true,
     check: (text) => !text.startsWith("/") && "Enter an absolute path, such as /srv/data.",
   },
-  { key, property: "backup", label: "Include in backups", type: "flag" },
+  { key, property: "backup", label: "Include in backups", type: "flag", fallback: "1" },
   { key, property: "ro", label: "Read-only", type: "flag", beside: true },
 ];
 

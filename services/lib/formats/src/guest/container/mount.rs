@@ -49,7 +49,7 @@ pub struct Mount {
     pub is_read_only: bool,
     /// `shared=1`: all nodes see the source, whatever its storage says.
     pub is_shared: bool,
-    /// It is the root, or a volume with `backup=1`.
+    /// It is the root, or a volume without `backup=0`.
     pub is_backed_up: bool,
     options: Properties,
 }
@@ -80,7 +80,8 @@ impl Mount {
         };
         let flag = |name| options.boolean(name, false).map_err(|why| error(why.to_string()));
         let (is_read_only, is_shared) = (flag("ro")?, flag("shared")?);
-        let is_backed_up = key == ROOTFS || flag("backup")? && !is_of_host;
+        let is_backed_up = key == ROOTFS
+            || options.boolean("backup", true).map_err(|why| error(why.to_string()))? && !is_of_host;
         let target = target.map_err(error)?;
         Ok(Self { key: key.to_owned(), source, target, is_read_only, is_shared, is_backed_up, options })
     }
@@ -218,6 +219,12 @@ mod tests {
             new.on("local:101/vm-101-disk-0.raw".parse().unwrap(), 512 << 20).to_string(),
             "local:101/vm-101-disk-0.raw,mountoptions=noatime;bind,ro=1,size=512M"
         );
+    }
+
+    #[test]
+    fn a_volume_is_backed_up_unless_its_line_excludes_it() {
+        let lines = ["local:8,mp=/a", "local:8,mp=/a,backup=0", "/srv,mp=/a"];
+        assert_eq!(lines.map(|line| Mount::parse("mp0", line).unwrap().is_backed_up), [true, false, false]);
     }
 
     #[test]
