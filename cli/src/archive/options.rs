@@ -28,7 +28,7 @@ pub(super) struct Options {
     /// With --stdout: directory for temporary data that cannot be stored beside its volume [default: /var/lib/vz]
     #[arg(long, value_name = "DIR")]
     tmpdir: Option<PathBuf>,
-    /// Compression; 0 means none, 1 means lzo [default: 0]
+    /// Compression; 0 means none, 1 means lzo [default: zstd]
     #[arg(long, value_parser = ["0", "1", "gzip", "lzo", "zstd"])]
     compress: Option<String>,
     /// Read bandwidth limit in KiB/s; 0 means unlimited [default: 0]

@@ -147,7 +147,12 @@ async fn a_backup_is_one_moment_of_a_guest_that_writes_on_and_nothing_harms_the_
     // Slow enough for a second between the halves of the ring.
     println!(
         "{}",
-        run_ok(node, "vzdump", &["100", "--bwlimit", "1024", "--notes-template", "{{guestname}}"]).await
+        run_ok(
+            node,
+            "vzdump",
+            &["100", "--compress", "0", "--bwlimit", "1024", "--notes-template", "{{guestname}}"]
+        )
+        .await
     );
     counted(node, "100", 3).await;
     let archive = archive(node);

@@ -75,7 +75,7 @@ async fn the_drive_follows_its_vm_through_update_snapshot_migration_backup_clone
     run_ok(other, "vzdump", &["100", "--storage", "local"]).await;
     let dumps = fs::read_dir(other.root().as_path().join("var/lib/vz/dump")).unwrap().flatten();
     let archive =
-        dumps.map(|entry| entry.path()).find(|path| path.extension().is_some_and(|end| end == "vma"));
+        dumps.map(|entry| entry.path()).find(|path| path.extension().is_some_and(|end| end == "zst"));
     run_ok(other, "qmrestore", &[archive.unwrap().to_str().unwrap(), "101"]).await;
     qm_line(other, "clone 100 102 --name copy").await;
     // No start has allocated the clone's volume yet.

@@ -54,7 +54,7 @@ async fn has_boot_entry(node: &Node, vmid: &str) -> bool {
 async fn restore_as(node: &Node, vmid: &str) {
     let dumps = fs::read_dir(node.root().as_path().join("var/lib/vz/dump")).expect("a directory").flatten();
     let archive =
-        dumps.map(|entry| entry.path()).find(|path| path.extension().is_some_and(|end| end == "vma"));
+        dumps.map(|entry| entry.path()).find(|path| path.extension().is_some_and(|end| end == "zst"));
     run_ok(node, "qmrestore", &[&archive.expect("an archive").display().to_string(), vmid]).await;
 }
 

@@ -163,7 +163,7 @@ fn archives(node: &Node, vmid: u32) -> Vec<String> {
     let files = fs::read_dir(node.root().as_path().join("var/lib/vz/dump")).into_iter().flatten();
     files
         .map(|file| file.expect("an entry").file_name().to_string_lossy().into_owned())
-        .filter(|name| name.starts_with(&format!("vzdump-qemu-{vmid}-")) && name.ends_with(".vma"))
+        .filter(|name| name.starts_with(&format!("vzdump-qemu-{vmid}-")) && name.ends_with(".vma.zst"))
         .map(|name| format!("local:backup/{name}"))
         .collect()
 }

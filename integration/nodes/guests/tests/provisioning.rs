@@ -221,7 +221,7 @@ async fn linked_and_full_clones_of_a_template_run_on_any_node() {
     qm_line(node, "clone 100 110 --snapname fresh --format raw --description fresh").await;
     assert!(fs::read(file_of(node, "110", "virtio0").await).expect("a disk") == content);
     run_ok(node, "vzdump", &["100", "--storage", "nas"]).await;
-    let archive = files_in(&path(node, "nas/dump")).into_iter().find(|name| name.ends_with(".vma"));
+    let archive = files_in(&path(node, "nas/dump")).into_iter().find(|name| name.ends_with(".vma.zst"));
     run_ok(other, "qmrestore", &[&format!("nas:backup/{}", archive.expect("an archive")), "111"]).await;
     assert_same_disk(other, "111", "virtio0", overlay.as_ref()).await;
     let error = refused_line(node, "migrate 100 hp2", "PREFLIGHT_FAILED").await;

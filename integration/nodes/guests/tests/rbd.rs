@@ -98,7 +98,8 @@ async fn long_a_vm_on_rbd_moves_through_a_pipe() {
         cluster.on(1, "sh -c 'vzdump 101 --stdout | qmrestore - 102 --storage s'");
         let volumes = cluster.list(1, "s", "images");
 
-        let cut = cluster.try_on(1, "sh -c 'vzdump 100 --stdout | head -c 40k | qmrestore - 102 --force'");
+        let cut = cluster
+            .try_on(1, "sh -c 'vzdump 100 --stdout --compress 0 | head -c 40k | qmrestore - 102 --force'");
 
         assert!(cut.as_ref().is_err_and(|error| error.contains("ARCHIVE_UNUSABLE")), "{cut:?}");
         assert_eq!(cluster.list(1, "s", "images"), volumes);

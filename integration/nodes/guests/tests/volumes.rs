@@ -62,7 +62,7 @@ async fn assert_filled(node: &Node, vmid: &str, disks: &[(&str, u8)]) {
 
 fn archive(directory: &Path) -> String {
     let files = fs::read_dir(directory).expect("a directory").flatten().map(|entry| entry.path());
-    let mut archives = files.filter(|path| path.extension().is_some_and(|extension| extension == "vma"));
+    let mut archives = files.filter(|path| path.extension().is_some_and(|extension| extension == "zst"));
     archives.next().expect("an archive").display().to_string()
 }
 

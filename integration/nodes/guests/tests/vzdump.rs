@@ -95,7 +95,7 @@ async fn container_streams(node: &Node) {
     }
     containers::create(node, "200", &["--unprivileged", "0", "--mp0", "local:0.008,mp=/data,backup=1"]).await;
     let excluded = "--exclude-path '*.conf' --exclude-path init --exclude-path '/data/*'";
-    sh(node, &format!("vzdump 200 --stdout {excluded} | tee ct.tar | pct restore 201 -")).await;
+    sh(node, &format!("vzdump 200 --stdout --compress 0 {excluded} | tee ct.tar | pct restore 201 -")).await;
     let names = sh(node, "tar -tf ct.tar").await;
     assert!(names.contains("./bin/busybox") && !names.contains("./sbin/init"), "{names}");
     assert!(sh(node, "pvesm extractconfig ct.tar").await.contains("hostname: counter\n"));
@@ -156,7 +156,7 @@ async fn defaults(node: &Node) {
             .await,
         ""
     );
-    assert_eq!(archives().await, "vma vma.gz\n", "the archive from before the file is kept");
+    assert_eq!(archives().await, "vma.zst vma.gz\n", "the archive from before the file is kept");
     fs::remove_file(path(node, "etc/vzdump.conf")).unwrap();
 
     let prune = "pvesm prune-backups two --keep-last 1";
@@ -166,7 +166,7 @@ async fn defaults(node: &Node) {
     );
     fails(node, "pvesm prune-backups two", "no retention policy").await;
     sh(node, &format!("{prune} --type lxc; {prune} --vmid 121")).await;
-    assert_eq!(archives().await, "vma vma.gz\n");
+    assert_eq!(archives().await, "vma.zst vma.gz\n");
     sh(node, prune).await;
     assert_eq!(archives().await, "vma.gz\n");
 }

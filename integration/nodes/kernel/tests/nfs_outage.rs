@@ -64,7 +64,7 @@ fn long_a_stopped_nfs_server_fails_only_the_calls_that_need_it() {
     let pid = guestd_pid();
 
     let failures = thread::scope(|scope| {
-        let backup = scope.spawn(|| run("vzdump 101 --storage nas --bwlimit 1024"));
+        let backup = scope.spawn(|| run("vzdump 101 --storage nas --compress 0 --bwlimit 1024"));
         wait_until("the backup has begun", || try_sh(&format!("ls {NFS_ROOT}/nas/dump/*.part")));
         stop_nfs();
         let stopped = uptime();

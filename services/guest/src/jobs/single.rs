@@ -25,8 +25,8 @@ pub(crate) async fn run(
     progress: ProgressSink,
 ) -> Result<Archive, Error> {
     let vmid = Vmid::try_from(request.vmid)?;
-    // This request cannot leave them open.
-    let explicit = ["compress", "protected"].map(|key| (key.to_owned(), "0".to_owned()));
+    // This request cannot leave it open.
+    let explicit = [("protected".to_owned(), "0".to_owned())];
     let plan = Plan::of_request(guests, request, explicit.into(), access).await?;
     let mut job = Job::new(guests, plan, vec![vmid], progress);
     job.start().await?;

@@ -147,14 +147,15 @@ async fn a_backup_fails_before_it_fills_the_storage_of_the_vm() {
     };
     write("1 0 24M").await;
 
-    let (backup, ()) = tokio::join!(attempt(node, "vzdump 100 --storage other --bwlimit 400"), async {
-        until("the archive has its first data", || {
-            let mut files = std::fs::read_dir(fixture.path("other/dump")).into_iter().flatten().flatten();
-            files.any(|file| file.metadata().is_ok_and(|metadata| metadata.len() > 0))
-        })
-        .await;
-        write("2 9M 15M").await;
-    });
+    let (backup, ()) =
+        tokio::join!(attempt(node, "vzdump 100 --storage other --compress 0 --bwlimit 400"), async {
+            until("the archive has its first data", || {
+                let mut files = std::fs::read_dir(fixture.path("other/dump")).into_iter().flatten().flatten();
+                files.any(|file| file.metadata().is_ok_and(|metadata| metadata.len() > 0))
+            })
+            .await;
+            write("2 9M 15M").await;
+        });
 
     assert_failed(&backup, "storage 'nas' is full: it must hold the blocks");
     assert_eq!([setting(node, "100", "lock").await, status(node, "100").await], ["", "running"]);

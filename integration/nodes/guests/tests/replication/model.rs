@@ -60,7 +60,7 @@ async fn run_model(seed: u64, steps: usize) {
                         run_ok(node, "vzdump", &["100", "--dumpdir", &directory.to_string_lossy()]).await;
                         let mut found =
                             fs::read_dir(directory).expect("a directory").flatten().map(|it| it.path());
-                        let file = found.find(|path| path.extension().is_some_and(|it| it == "vma"));
+                        let file = found.find(|path| path.extension().is_some_and(|it| it == "zst"));
                         archive =
                             Some((node, file.expect("an archive").display().to_string(), disks.clone()));
                     }

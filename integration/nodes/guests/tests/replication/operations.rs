@@ -204,7 +204,7 @@ async fn a_backup_survives_the_replica_and_is_restored_over_the_vm(lab: &Lab) {
     assert_block(first, &volume(first, "112", "virtio0").await, 131, 2);
     qm_line(first, "destroy 112").await;
     let dumps = fs::read_dir(first.root().as_path().join("var/lib/vz/dump")).expect("a directory").flatten();
-    let archive = dumps.map(|entry| entry.path()).find(|path| path.extension().is_some_and(|it| it == "vma"));
+    let archive = dumps.map(|entry| entry.path()).find(|path| path.extension().is_some_and(|it| it == "zst"));
     let archive = archive.expect("an archive").display().to_string();
     assert!(crate::data_safety::backups::stop_mode_backup(first, async {}).await);
     writes(first, "100").await;

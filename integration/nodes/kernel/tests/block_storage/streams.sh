@@ -19,7 +19,7 @@ pvesm add zfspool zfs --pool rpool/data --sparse 1 --content images,rootdir
 head -c 2M /dev/urandom >disk.raw
 truncate -s 8M disk.raw
 qm create 100 --memory 16 --vga none --kvm 0 --virtio0 "zfs:0,import-from=$PWD/disk.raw"
-vzdump 100 --stdout | tee vm.vma | qmrestore - 101 --storage thin
+vzdump 100 --stdout --compress 0 | tee vm.vma | qmrestore - 101 --storage thin
 vzdump 101 --stdout | qmrestore - 102 --storage zfs
 cmp disk.raw "$(pvesm path zfs:vm-102-disk-0)"
 
@@ -35,7 +35,7 @@ pct create 200 local:vztmpl/idle.tar --unprivileged 0 --rootfs zfs:0.016 --mp0 t
 echo zfs >"$(mounted 200)/note"
 fails mounted pct start 200
 pct unmount 200
-vzdump 200 --stdout | tee ct.tar | pct restore 201 - --storage thin
+vzdump 200 --stdout --compress 0 | tee ct.tar | pct restore 201 - --storage thin
 echo thin >"$(mounted 201)/data/note"
 pct unmount 201
 pct start 201

@@ -45,7 +45,7 @@ export function valuesOf(settings: Settings): JobValues {
     node = "",
     storage = "local",
     mode = "snapshot",
-    compress = "0",
+    compress = "zstd",
     bwlimit = "",
     comment = "",
     vmid,

@@ -151,6 +151,7 @@ pub(crate) fn describe(
         node: guests.node.clone(),
         notes,
         protected: false,
+        of_earlier_guest: false,
     }
 }
 

@@ -3,11 +3,15 @@
 use std::{
     fs::File,
     io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write},
+    path::Path,
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    sync::{Arc, OnceLock},
 };
 
 use guest_core::archive::name::Compression;
-use quorate_storage::write_cache;
+use quorate_storage::{content::Checksum, write_cache};
+
+use super::checksum::{self, Verifier};
 
 /// Buffer size.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -17,8 +21,8 @@ pub(super) const MAGIC_BYTES: usize = 16;
 
 /// Where an archive is written.
 pub(crate) enum Sink {
-    /// An empty file.
-    File(File),
+    /// An empty file, and the receiver of its [`checksum`] if it is not compressed.
+    File(File, Arc<OnceLock<String>>),
     /// The writing end of a pipe.
     Pipe(File),
 }
@@ -34,6 +38,7 @@ pub(crate) struct Compressor {
     out: Output,
     /// Read-only: see [`write_cache`]. `None` for a pipe.
     file: Option<File>,
+    checksum: Option<(Checksum, Arc<OnceLock<String>>)>,
 }
 
 enum Output {
@@ -44,8 +49,8 @@ enum Output {
 
 /// Decompresses a file into a stream.
 pub(crate) enum Decompressor {
-    /// An uncompressed file.
-    Plain(BufReader<File>),
+    /// An uncompressed file, which may have a checksum.
+    Plain(BufReader<File>, Option<Verifier>),
     /// The output of a child process.
     Piped(DecompressorPipe),
 }
@@ -95,10 +100,12 @@ impl Drop for Program {
 impl Compressor {
     /// Fails if the program cannot be started.
     pub(crate) fn new(sink: Sink, compression: Compression) -> io::Result<Self> {
-        let (read_only, writable) = match sink {
-            Sink::File(file) => (Some(write_cache::read_only(&file)?), file),
-            Sink::Pipe(pipe) => (None, pipe),
+        let (read_only, writable, receiver) = match sink {
+            Sink::File(file, receiver) => (Some(write_cache::read_only(&file)?), file, Some(receiver)),
+            Sink::Pipe(pipe) => (None, pipe, None),
         };
+        let receiver = receiver.filter(|_| compression == Compression::None);
+        let checksum = receiver.map(|receiver| (checksum::start(), receiver));
         let program = match compression.program() {
             Some(name) => Some((name, &["-q", "-c"][..])),
             // Only a child process may have cached writes to such a file.
@@ -114,7 +121,7 @@ impl Compressor {
                 Output::Piped(program, BufWriter::with_capacity(CHUNK_BYTES, stdin))
             }
         };
-        Ok(Self { out, file: read_only })
+        Ok(Self { out, file: read_only, checksum })
     }
 
     /// Flushes, waits for the compressor and syncs the file.
@@ -128,6 +135,9 @@ impl Compressor {
                 program.wait()?;
                 flushed?;
             }
+        }
+        if let Some((checksum, receiver)) = self.checksum {
+            receiver.get_or_init(|| checksum.finish());
         }
         self.file.map_or(Ok(()), |file| file.sync_all())
     }
@@ -145,10 +155,14 @@ impl Compressor {
 
 impl Write for Compressor {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        match &mut self.out {
-            Output::Plain(out) => out.write(data),
-            Output::Piped(_, out) => out.write(data),
+        let written = match &mut self.out {
+            Output::Plain(out) => out.write(data)?,
+            Output::Piped(_, out) => out.write(data)?,
+        };
+        if let Some((checksum, _)) = &mut self.checksum {
+            checksum.update(&data[..written]);
         }
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -168,20 +182,33 @@ impl Decompressor {
         Self::with(file, Compression::of_bytes(&begin))
     }
 
+    /// Opens an archive for a restore: [`Self::finish`] also verifies the checksum of an uncompressed one.
+    pub(crate) fn verifying(file: File, path: &Path) -> io::Result<Self> {
+        Ok(match Self::new(file)? {
+            Self::Plain(file, _) => Self::Plain(file, Verifier::of(path)?),
+            piped @ Self::Piped(_) => piped,
+        })
+    }
+
+    /// Whether [`Self::finish`] detects damaged data.
+    pub(crate) fn is_verified(&self) -> bool {
+        !matches!(self, Self::Plain(_, None))
+    }
+
     /// Decompresses a file or a pipe whose compression is known.
     pub(super) fn with(file: File, compression: Compression) -> io::Result<Self> {
         let Some(name) = compression.program() else {
-            return Ok(Self::Plain(BufReader::with_capacity(CHUNK_BYTES, file)));
+            return Ok(Self::Plain(BufReader::with_capacity(CHUNK_BYTES, file), None));
         };
         let mut program = Program::start(name, &["-q", "-d", "-c"], file.into(), Stdio::piped())?;
         let out = program.child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         Ok(Self::Piped(DecompressorPipe { out: BufReader::with_capacity(CHUNK_BYTES, out), program }))
     }
 
-    /// Fails if the decompressor reported an error. Call it after the last byte.
+    /// Fails if the decompressor reported an error, or the checksum differs. Call it after the last byte.
     pub(crate) fn finish(self) -> io::Result<()> {
         match self {
-            Self::Plain(_) => Ok(()),
+            Self::Plain(_, verifier) => verifier.map_or(Ok(()), Verifier::finish),
             Self::Piped(mut pipe) => pipe.program.wait(),
         }
     }
@@ -190,7 +217,13 @@ impl Decompressor {
 impl Read for Decompressor {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         match self {
-            Self::Plain(file) => file.read(into),
+            Self::Plain(file, verifier) => {
+                let read = file.read(into)?;
+                if let Some(verifier) = verifier {
+                    verifier.update(&into[..read]);
+                }
+                Ok(read)
+            }
             Self::Piped(pipe) => pipe.out.read(into),
         }
     }
@@ -208,7 +241,8 @@ mod tests {
         for compression in [Compression::None, Compression::Gzip] {
             let path = dir.path().join("packed");
             let mut compressor =
-                Compressor::new(Sink::File(File::create(&path).unwrap()), compression).unwrap();
+                Compressor::new(Sink::File(File::create(&path).unwrap(), Arc::default()), compression)
+                    .unwrap();
             compressor.write_all(&content).unwrap();
             compressor.finish().unwrap();
             let mut read = Vec::new();
@@ -222,6 +256,34 @@ mod tests {
             let mut decompressor = Decompressor::new(File::open(&path).unwrap()).unwrap();
             let _ = decompressor.read_to_end(&mut read);
             assert_eq!(decompressor.finish().is_err(), compression != Compression::None, "{compression:?}");
+        }
+    }
+
+    #[test]
+    fn one_changed_bit_is_detected_with_and_without_compression() {
+        let dir = tempfile::tempdir().unwrap();
+        let content: Vec<u8> = (0..100_000).map(|_| rand::random()).collect();
+        for compression in [Compression::None, Compression::Gzip, Compression::Zstd] {
+            let (path, receiver) = (dir.path().join(format!("a{}", compression.ending())), Arc::default());
+            let sink = Sink::File(File::create(&path).unwrap(), Arc::clone(&receiver));
+            let mut compressor = Compressor::new(sink, compression).unwrap();
+            compressor.write_all(&content).unwrap();
+            compressor.finish().unwrap();
+            if let Some(sum) = receiver.get() {
+                checksum::store(&path, sum).unwrap();
+                let check = Command::new("sha256sum").args(["-c", "a.sha256"]).current_dir(&dir).output();
+                assert!(check.unwrap().status.success());
+            }
+            let verify = || {
+                let mut archive = Decompressor::verifying(File::open(&path)?, &path)?;
+                io::copy(&mut archive, &mut io::sink())?;
+                archive.finish()
+            };
+            verify().unwrap();
+            let mut stored = std::fs::read(&path).unwrap();
+            stored[50_000] ^= 1;
+            std::fs::write(&path, stored).unwrap();
+            assert!(verify().is_err(), "{compression:?}");
         }
     }
 }

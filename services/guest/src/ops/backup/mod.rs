@@ -10,9 +10,11 @@
 //! | `vma_writer.rs`, `tar.rs` | blocking I/O on VMA and tar archives |
 //! | `compression.rs` | gzip, zstd and lzop |
 //! | `stream.rs` | archives that a caller receives or sends |
+//! | `checksum.rs` | the checksum of an uncompressed archive |
 //! | `relay.rs` | keeping a container's file systems apart from a storage that hangs |
 
 pub(crate) mod archives;
+mod checksum;
 pub(crate) mod compression;
 mod container;
 mod hook;

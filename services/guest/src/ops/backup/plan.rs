@@ -21,7 +21,8 @@ use crate::{
 pub(crate) const ROOT_KEYS: [&str; 3] = ["dumpdir", "tmpdir", "script"];
 /// The most settings in a request.
 const SETTINGS_MAX: usize = 256;
-const COMPRESSIONS: [(&str, Compression); 4] = [
+const COMPRESSIONS: [(&str, Compression); 5] = [
+    ("0", Compression::None),
     ("gzip", Compression::Gzip),
     ("zstd", Compression::Zstd),
     ("lzo", Compression::Lzo),
@@ -225,7 +226,7 @@ fn request_of(options: BackupOptions) -> BackupRequest {
         mode: value_in(&MODES, &options.mode).unwrap_or(BackupMode::Snapshot).into(),
         storage: options.storage,
         directory: options.directory,
-        compression: value_in(&COMPRESSIONS, &options.compress).unwrap_or_default().into(),
+        compression: value_in(&COMPRESSIONS, &options.compress).unwrap_or(Compression::Zstd).into(),
         bytes_per_second: u64::from(options.kib_per_second) << 10,
         prune_backups: options.prune_backups,
         notes: options.notes,
@@ -261,6 +262,24 @@ mod tests {
         for key in ROOT_KEYS {
             let entries = vec![ConfigEntry { key: key.into(), value: "/a".into() }];
             assert!(matches!(check_settings("hints", entries, Access::Session), Err(Error::OperatorOnly(_))));
+        }
+    }
+
+    #[tokio::test]
+    async fn an_archive_is_compressed_with_zstd_unless_the_request_or_the_node_chooses() {
+        let configd = FakeStore::default();
+        let (root, guests) = guests("hp1", &configd);
+        std::fs::create_dir_all(root.path().join("etc")).unwrap();
+        for (file, wanted, expected) in [
+            ("", Compression::Unspecified, Compression::Zstd),
+            ("", Compression::None, Compression::None),
+            ("compress: 0", Compression::Unspecified, Compression::None),
+            ("compress: 0", Compression::Gzip, Compression::Gzip),
+        ] {
+            std::fs::write(root.path().join(DEFAULTS_FILE), file).unwrap();
+            let request = BackupRequest { compression: wanted.into(), ..BackupRequest::default() };
+            let plan = Plan::of_request(&guests, &request, Vec::new(), Access::Full).await.unwrap();
+            assert_eq!(plan.request.compression(), expected, "{file}");
         }
     }
 }

@@ -11,7 +11,7 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -28,6 +28,7 @@ use quorate_types::{GuestKind, Reason, Vmid};
 
 use super::{
     archives::{Destination, NOTES_MAX, describe, destination, open},
+    checksum,
     compression::Sink,
     container,
     hook::Hook,
@@ -169,8 +170,15 @@ impl Backup<'_> {
         self.hook.run("backup-start").await?;
         self.task.progress.log(format!("creating vzdump archive '{}'", path.display()));
         let (created, published) = (part.clone(), path.to_owned());
-        let sink = place.io_as(move || create_partial(&created).map(Sink::File).map(Held::new)).await?;
+        let sum = Arc::<OnceLock<String>>::default();
+        let receiver = sum.clone();
+        let create = move || create_partial(&created).map(|file| Held::new(Sink::File(file, receiver)));
+        let sink = place.io_as(create).await?;
         self.write(&config, sink, &part).await?;
+        if let Some(sum) = sum.get().cloned() {
+            let path = path.to_owned();
+            place.io_as(move || checksum::store(&path, &sum).map_err(Error::file(&path))).await?;
+        }
         // First, so that no crash leaves the archive unprotected.
         if self.job.plan.request.protected {
             write_beside(place, path, "protected", String::new()).await?;
@@ -355,9 +363,9 @@ fn publish(part: &Path, path: &Path) -> Result<u64, Error> {
 
 fn compression(wanted: api::Compression) -> Compression {
     match wanted {
-        api::Compression::Unspecified => Compression::None,
+        api::Compression::None => Compression::None,
         api::Compression::Gzip => Compression::Gzip,
-        api::Compression::Zstd => Compression::Zstd,
+        api::Compression::Zstd | api::Compression::Unspecified => Compression::Zstd,
         api::Compression::Lzo => Compression::Lzo,
     }
 }

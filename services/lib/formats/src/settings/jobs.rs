@@ -33,7 +33,7 @@ pub static JOBS: SectionSchema = SectionSchema {
             implemented("storage", Any, "the storage for the archives"),
             implemented("dumpdir", Prefix("/"), "the directory for the archives"),
             implemented("mode", OneOf("snapshot suspend stop"), "as in vzdump"),
-            implemented("compress", OneOf("0 1 gzip lzo zstd"), "as in vzdump"),
+            implemented("compress", OneOf("0 1 gzip lzo zstd"), "as in vzdump; the default is zstd"),
             implemented("bwlimit", Integer, "KiB/s"),
             implemented("lockwait", Integer, "minutes to wait for a locked guest"),
             implemented("stopwait", Integer, "minutes to wait for a shutdown"),

@@ -105,7 +105,8 @@ async fn run(c: Context) -> Result<Value> {
         Some("gzip") => Compression::Gzip,
         Some("zstd") => Compression::Zstd,
         Some("lzo" | "1") => Compression::Lzo,
-        _ => Compression::Unspecified,
+        Some(_) => Compression::None,
+        None => Compression::Unspecified,
     };
     if c.has("storage") && c.has("dumpdir") {
         return Err(Error::param("dumpdir", "'storage' and 'dumpdir' exclude each other"));

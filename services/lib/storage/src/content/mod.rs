@@ -143,6 +143,7 @@ pub fn remove(storage: &Path, id: &FileId) -> Result<(), Error> {
     if id.kind() == FileType::Backup {
         let stem = &id.name()[..id.name().len() - id.format().len()];
         remove_if_present(&path.with_added_extension("notes"))?;
+        remove_if_present(&path.with_added_extension("sha256"))?;
         remove_if_present(&path.with_file_name(format!("{stem}log")))?;
     }
     Ok(())

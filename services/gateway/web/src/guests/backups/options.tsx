@@ -23,6 +23,7 @@ const COMPRESSION: Record<string, Compression> = {
   zstd: Compression.ZSTD,
   gzip: Compression.GZIP,
   lzo: Compression.LZO,
+  0: Compression.NONE,
   1: Compression.LZO,
 };
 
