@@ -37,9 +37,10 @@ pub(super) struct Cli {
     /// Target storage for all disks [default: each disk's original storage, or local]
     #[arg(long, default_value = "", hide_default_value = true)]
     storage: String,
-    /// Generate new MAC addresses and IDs, so that the VM can run alongside the original
-    #[arg(long)]
-    unique: bool,
+    /// Generate new MAC addresses and IDs, or with 0 keep them [default: new ones if another guest has them]
+    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
+    #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    unique: Option<bool>,
     /// Overwrite an existing stopped VM on this node
     #[arg(long)]
     force: bool,
@@ -63,7 +64,8 @@ pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> 
         vmid,
         archive: archive(&cli.archive)?,
         storage: cli.storage,
-        unique: cli.unique,
+        unique: cli.unique == Some(true),
+        keep_identity: cli.unique == Some(false),
         force: cli.force,
         start: cli.start,
         bytes_per_second: cli.bwlimit.saturating_mul(1024),

@@ -17,8 +17,8 @@ use crate::{
     qm::{config, entries, list::GuestSummary},
 };
 
-/// Time for a template to be unpacked.
-const UNPACK: Duration = Duration::from_secs(30 * 60);
+/// Time for a template to be unpacked. On LVM, the new volumes are overwritten first.
+const UNPACK: Duration = Duration::from_secs(24 * 3600);
 
 /// Create a container from a template.
 ///
@@ -54,7 +54,7 @@ pub(crate) struct CreateArgs {
 #[command(after_long_help = "\
 Options besides the configuration keys:
   --storage STORAGE   Storage for all volumes (default: each volume's original storage, or local)
-  --unique            Generate new MAC addresses
+  --unique [0|1]      Generate new MAC addresses, or keep them [default: new ones if another guest has them]
   --force             Overwrite an existing stopped container on this node
   --trust-archive     Also restore bind mounts, devices, hookscript and lxc.* lines; only for root on a node
   --pool POOL         Add the container to this resource pool
@@ -146,8 +146,13 @@ impl Options {
     }
 
     fn take_flag(&mut self, name: &str) -> Result<bool, Error> {
-        let Some(value) = self.take(name) else { return Ok(false) };
-        quorate_formats::syntax::property::boolean(&value).ok_or_else(|| {
+        Ok(self.take_optional_flag(name)? == Some(true))
+    }
+
+    /// Like [`Self::take_flag`]; `None` if the option is not given.
+    fn take_optional_flag(&mut self, name: &str) -> Result<Option<bool>, Error> {
+        let Some(value) = self.take(name) else { return Ok(None) };
+        quorate_formats::syntax::property::boolean(&value).map(Some).ok_or_else(|| {
             Error::Parameters(vec![format!("invalid value '{value}' for --{name}: expected 0 or 1")])
         })
     }
@@ -202,10 +207,12 @@ pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'
 pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let flags = [("force", "1"), ("trust-archive", "1"), ("unique", "1")];
     let (vmid, mut options) = (args.vmid, Options::read(&args.options, &flags)?);
+    let unique = options.take_optional_flag("unique")?;
     let request = api::RestoreContainerRequest {
         vmid,
         archive: archive(&args.archive)?,
-        unique: options.take_flag("unique")?,
+        unique: unique == Some(true),
+        keep_identity: unique == Some(false),
         force: options.take_flag("force")?,
         trust_archive: options.take_flag("trust-archive")?,
         pool: options.take("pool").unwrap_or_default(),
@@ -215,7 +222,15 @@ pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output
     };
     if args.archive == stream::STDIN {
         let api::RestoreContainerRequest {
-            storage, unique, force, start, entries, pool, trust_archive, ..
+            storage,
+            unique,
+            force,
+            start,
+            entries,
+            pool,
+            trust_archive,
+            keep_identity,
+            ..
         } = request;
         let options = api::RestoreRequest {
             vmid,
@@ -226,6 +241,7 @@ pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output
             entries,
             pool,
             trust_archive,
+            keep_identity,
             ..Default::default()
         };
         stream::restore(client, CONTAINER, options, out).await?;

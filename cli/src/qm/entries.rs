@@ -36,8 +36,13 @@ impl Entries {
 
     /// Like [`Self::take`], for a boolean.
     pub(crate) fn take_flag(&mut self, name: &str) -> Result<bool, Error> {
-        let Some(value) = self.take(name) else { return Ok(false) };
-        property::boolean(&value).ok_or_else(|| {
+        Ok(self.take_optional_flag(name)? == Some(true))
+    }
+
+    /// Like [`Self::take_flag`]; `None` if the option is not given.
+    pub(crate) fn take_optional_flag(&mut self, name: &str) -> Result<Option<bool>, Error> {
+        let Some(value) = self.take(name) else { return Ok(None) };
+        property::boolean(&value).map(Some).ok_or_else(|| {
             Error::Parameters(vec![format!("invalid value '{value}' for --{name}: expected 0 or 1")])
         })
     }

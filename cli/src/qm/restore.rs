@@ -25,11 +25,13 @@ pub(super) async fn restore(
         return Err(invalid("--archive needs a VM ID and a file; 'qmrestore - ID' reads standard input"));
     }
     let kib = options.take("bwlimit").map_or(Ok(0), |limit| limit.parse::<u64>());
+    let unique = options.take_optional_flag("unique")?;
     let request = api::RestoreRequest {
         vmid,
         archive: archive(source)?,
         storage: options.take("storage").unwrap_or_default(),
-        unique: options.take_flag("unique")?,
+        unique: unique == Some(true),
+        keep_identity: unique == Some(false),
         force: options.take_flag("force")?,
         bytes_per_second: kib
             .map_err(|_| invalid("--bwlimit: expected a number of KiB/s"))?

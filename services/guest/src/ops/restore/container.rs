@@ -27,7 +27,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::RestoreRequest;
 use quorate_types::{GuestKind, Vmid};
 
-use super::{DEFAULT_STORAGE, Restorer, Unpacked, replaced_volumes};
+use super::{DEFAULT_STORAGE, Restorer, Unpacked, identity, replaced_volumes};
 use crate::{
     checks::{bridges, privileges},
     engine::Reservation,
@@ -81,7 +81,7 @@ pub(super) async fn open(
     bridges::check_archived(guests, access, &archived, &request.entries).await?;
     remarks.into_iter().for_each(|remark| task.progress.log(remark));
     let mut config = archived.clone();
-    if request.unique {
+    if identity::must_be_new(restorer, &config).await? {
         renew_mac_addresses(guests, vmid, &mut config).await?;
     }
     apply_container_entries(guests, &mut config, &request.entries).await?;
@@ -128,6 +128,12 @@ async fn allocate_restored(
             continue;
         } else {
             let (mount, former, bytes) = archived_mount(&key, &line).map_err(Error::setting(vmid))?;
+            if key != ROOTFS && !has_files(&line) {
+                task.progress.log(format!(
+                    "{key} (/{}) is not in the archive, so its new volume is empty",
+                    mount.target
+                ));
+            }
             let storage = restore_storage(guests, &request.storage, former).await;
             if request.storage.is_empty() {
                 privileges::check_space(guests, &storage).await?;
@@ -155,14 +161,18 @@ async fn restore_storage(guests: &Guests, requested: &str, former: String) -> St
     }
 }
 
+/// Whether an archive has the files of the mount point with this archived line.
+fn has_files(line: &str) -> bool {
+    property::find(line, "backup").and_then(property::boolean) == Some(true)
+}
+
 /// The keys whose mount point is backed up, at the same path, in the archive, in the old container and in the new one.
 fn replaced_keys(archived: &VmConfig, old: &VmConfig, mounts: &[Mount]) -> BTreeSet<String> {
     let is_replaced = |new: &Mount| {
         let Some(line) = old.get(&new.key) else { return false };
         // An archived line may name a volume that `Mount` rejects.
         let is_archived = archived.get(&new.key).is_some_and(|saved| {
-            property::find(saved, "backup").and_then(property::boolean) == Some(true)
-                && property::find(saved, "mp") == property::find(line, "mp")
+            has_files(saved) && property::find(saved, "mp") == property::find(line, "mp")
         });
         // Proxmox VE and release 0.2.0 omit the files in these directories.
         let is_temporary =

@@ -22,7 +22,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
 
-use super::{DEFAULT_STORAGE, Restorer, Unpacked, replaced_volumes, vma_reader::VmaReader};
+use super::{DEFAULT_STORAGE, Restorer, Unpacked, identity, replaced_volumes, vma_reader::VmaReader};
 use crate::{
     checks::{access::Access, bridges, privileges},
     engine::Reservation,
@@ -111,7 +111,7 @@ pub(super) async fn unpack(
     if is_of_another_vmid(path, vmid) {
         renew_creation_time(&mut config, now());
     }
-    if request.unique {
+    if identity::must_be_new(restorer, &config).await? {
         config::make_unique(&mut config, mac_prefix(guests).await?.as_deref(), rand::random)?;
     }
     for api::ConfigEntry { key, value } in &request.entries {

@@ -34,7 +34,9 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
         Param::boolean("start").describe("Start the guest afterwards."),
         Param::boolean("ha-managed").describe("Add a new guest to HA; not with a restore."),
         Param::boolean("force").describe("Let a restore replace the guest with this VMID."),
-        Param::boolean("unique").describe("Give a restored guest new MAC addresses."),
+        Param::boolean("unique").describe(
+            "Give a restored guest new MAC addresses. By default, it gets them if another guest has its own.",
+        ),
         bwlimit(),
     ]);
     let clone = Route::post(kind.path("/clone"), "Clone the guest.", move |c| clone(c, kind))
@@ -92,6 +94,7 @@ async fn create_vm(c: Context) -> Result<Value> {
         archive: c.text("archive"),
         storage: c.text("storage"),
         unique: c.flag("unique"),
+        keep_identity: c.bool("unique") == Some(false),
         force: c.flag("force"),
         start,
         bytes_per_second: bytes_per_second(&c).unwrap_or(0),
@@ -116,6 +119,7 @@ async fn create_container(c: Context) -> Result<Value> {
             archive: c.text("ostemplate"),
             storage: c.text("storage"),
             unique: c.flag("unique"),
+            keep_identity: c.bool("unique") == Some(false),
             force: c.flag("force"),
             start,
             entries,
