@@ -1,11 +1,14 @@
-//! The storages that this node should be able to use, but cannot, and the volumes that no configuration names.
+//! The storages that this node should be able to use, but cannot, and the volumes that are missing or that no configuration names.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use quorate_daemon::{client::deadline, findings::warning};
+use quorate_daemon::{
+    client::deadline,
+    findings::{error, warning},
+};
 use quorate_formats::{
     paths,
     settings::STORAGE,
@@ -14,7 +17,7 @@ use quorate_formats::{
 use quorate_proto::{
     gateway::v1::{Finding, OfflineStorage},
     guest::v1::{
-        ListStoragesRequest, RescanVolumesRequest, RescanVolumesResponse,
+        AttachedVolume, ListStoragesRequest, RescanVolumesRequest, RescanVolumesResponse,
         guest_service_client::GuestServiceClient, storage_service_client::StorageServiceClient,
     },
 };
@@ -76,7 +79,9 @@ pub(super) async fn volumes(node: &LocalNode) -> Result<RescanVolumesResponse> {
 
 /// Whether to repeat a scan early. One that timed out is expensive, and may still be running.
 pub(super) fn needs_recheck(scan: &RescanVolumesResponse) -> bool {
-    !scan.strays.is_empty() || scan.problems.iter().any(|problem| !problem.starts_with(TOO_SLOW))
+    !scan.strays.is_empty()
+        || !scan.missing.is_empty()
+        || scan.problems.iter().any(|problem| !problem.starts_with(TOO_SLOW))
 }
 
 /// At most one warning of each kind per node. A volume on a shared storage is named once.
@@ -130,5 +135,28 @@ pub(super) fn warnings(reports: &[NodeReport]) -> Vec<Finding> {
             );
         }
     }
+    for (node, scan) in scans {
+        warnings.extend(of_guests(&node.name, scan).into_iter().map(|found| from_check(VOLUMES, found)));
+    }
     warnings
+}
+
+/// One finding for each guest with missing volumes, and one for each container whose newest backup lacks volumes.
+fn of_guests(node: &str, scan: &RescanVolumesResponse) -> Vec<Finding> {
+    let by_guest = |volumes: &[AttachedVolume]| -> Vec<(u32, String)> {
+        let describe = |one: &AttachedVolume| format!("{} ({})", one.key, one.volume_id);
+        let groups = volumes.chunk_by(|a, b| a.vmid == b.vmid);
+        groups.map(|group| (group[0].vmid, Vec::from_iter(group.iter().map(describe)).join(", "))).collect()
+    };
+    let missing = by_guest(&scan.missing).into_iter().map(|(vmid, volumes)| {
+        let reason = format!("guest {vmid} has volumes that do not exist on node {node}: {volumes}");
+        let remedy = "bring the volumes back, restore the guest from a backup, or remove their lines from its configuration";
+        error(Reason::VolumeMissing, node, &format!("guest:{vmid}"), reason, remedy)
+    });
+    let unarchived = by_guest(&scan.unarchived).into_iter().map(|(vmid, volumes)| {
+        let reason = format!("the newest backup of container {vmid} lacks {volumes}");
+        let remedy = format!("back it up again with 'vzdump {vmid}', or exclude the volumes with backup=0");
+        warning(Reason::VolumeNotArchived, node, &format!("guest:{vmid}"), reason, &remedy)
+    });
+    missing.chain(unarchived).collect()
 }

@@ -48,6 +48,13 @@ const GUESTS: &[Row<'_>] = &[
         remedy: &[Printed("qm rescan")],
     },
     Row {
+        id: "VOLUME_MISSING",
+        reason: "scsi0 (local:109/vm-109-disk-0.raw)",
+        node: 1,
+        fault: "qm create 109 --kvm 0 --scsi0 local:0.001; mv var/lib/vz/images/109 lost",
+        remedy: &[Manual("bring the volumes back", "mv -T lost var/lib/vz/images/109")],
+    },
+    Row {
         id: "EFI_TYPE_OBSOLETE",
         reason: "VM 106",
         node: 1,

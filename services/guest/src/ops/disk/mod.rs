@@ -16,6 +16,7 @@ pub(crate) mod copy;
 pub(crate) mod file_systems;
 pub(crate) mod files;
 pub(crate) mod free;
+mod gaps;
 pub(crate) mod import;
 pub(crate) mod live_copy;
 pub(crate) mod mount;

@@ -31,11 +31,12 @@ use tokio::{
     time::timeout,
 };
 
+use super::gaps::{self, Listings};
 use crate::{
     engine,
     error::{Error, VolumeError},
     ops::snapshot::container::native::TEMPORARY,
-    registry::Guests,
+    registry::{Guests, creation},
 };
 
 /// Limits the dry runs for all guests, which the health monitor repeats. On a hung storage, each occupies a thread.
@@ -83,6 +84,7 @@ pub(crate) async fn rescan(
     let (mut users, mut response) =
         (guests.volumes.local_volume_users().await?, RescanVolumesResponse::default());
     let mut by_owner: BTreeMap<Vmid, Vec<Listed>> = BTreeMap::new();
+    let mut listings = Listings::new();
     for entry in guests.storages.storage_config().await?.all() {
         let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
         if !holds_guests || !STORAGE.implements(&entry.kind) || !guests.storages.is_meant_to_use(entry) {
@@ -90,6 +92,8 @@ pub(crate) async fn rescan(
         }
         match list(guests, &users, &entry.name, only, permit.clone()).await {
             Ok(found) => {
+                listings
+                    .insert(entry.name.clone(), found.iter().map(|(_, one)| one.id.without_base()).collect());
                 found.into_iter().for_each(|(owner, one)| by_owner.entry(owner).or_default().push(one))
             }
             Err(error) => response.problems.push(chain(&error)),
@@ -97,6 +101,10 @@ pub(crate) async fn rescan(
     }
     let pending = guests.volumes.journal.pending_deletions().await?;
     let placements: BTreeMap<_, _> = guests.placements().await?.into_iter().collect();
+    let local = placements.clone().into_iter();
+    let local = local
+        .filter(|(vmid, placement)| placement.node == guests.node && only.is_none_or(|only| only == *vmid));
+    gaps::find(guests, local.collect(), &listings, &mut response).await?;
     let is_foreign =
         |vmid: Vmid| placements.get(&vmid).is_some_and(|placement| placement.node != guests.node);
     // Only the guest's own node knows what it does on a shared storage.
@@ -254,7 +262,10 @@ async fn examine(
     let mut changes = Vec::new();
     if is_selected {
         changes = correct_sizes(guests, &mut config, volumes).await?;
-        changes.extend(attachable.iter().filter_map(|one| adopt(&mut config, one)));
+        // The guest's users could attach an earlier guest's volume, and destroying the guest would delete it.
+        if !attachable.is_empty() && !creation::read(guests, vmid).await?.is_reused {
+            changes.extend(attachable.iter().filter_map(|one| adopt(&mut config, one)));
+        }
     }
     if changes.is_empty() && found.is_empty() {
         return Ok(());
@@ -336,4 +347,28 @@ async fn correct_sizes(
         }
     }
     Ok(changes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_guest_with_a_reused_vmid_adopts_no_volume() {
+        let configd = FakeStore::default();
+        let (root, guests) = guests("hp1", &configd);
+        for (vmid, is_reused) in [(100, false), (101, true)] {
+            configd.put(&format!("nodes/hp1/qemu-server/{vmid}.conf"), "memory: 16\n");
+            let record = format!(r#"{{"time":17,"is_reused":{is_reused}}}"#);
+            configd.put(&format!("priv/quorate/jobs/created/{vmid}.json"), record);
+            let images = root.path().join(format!("var/lib/vz/images/{vmid}"));
+            fs::create_dir_all(&images).unwrap();
+            fs::write(images.join(format!("vm-{vmid}-disk-0.raw")), "").unwrap();
+        }
+        let request = RescanVolumesRequest { dry_run: true, ..Default::default() };
+        let scan = rescan(&guests, &request).await.unwrap();
+        assert_eq!(Vec::from_iter(scan.changes.iter().map(|change| change.vmid)), [100]);
+        assert_eq!(Vec::from_iter(scan.strays.iter().map(|stray| stray.vmid)), [100, 101]);
+    }
 }

@@ -457,6 +457,8 @@ reasons! {
         UserCfgInvalid = "USER_CFG_INVALID": "user.cfg has invalid lines.",
         VersionDiffers = "VERSION_DIFFERS": "The nodes run different releases.",
         VlanDiffers = "VLAN_DIFFERS": "A bridge, a link or the migration network has different VLANs on the nodes.",
+        VolumeMissing = "VOLUME_MISSING": "A guest's disk or mount point does not exist on its storage.",
+        VolumeNotArchived = "VOLUME_NOT_ARCHIVED": "A container's newest backup lacks a volume that is not excluded; a warning.",
         VolumeUnreferenced = "VOLUME_UNREFERENCED": "No guest configuration names a volume, or the volumes could not be checked; a warning.",
         WatchdogMissing = "WATCHDOG_MISSING": "A node needs a watchdog for its HA guests to fail over; a warning.",
     }
