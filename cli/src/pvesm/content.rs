@@ -161,6 +161,7 @@ pub(super) async fn alloc(args: AllocArgs, client: &Client, out: &mut Output<'_>
         virtual_bytes: size,
         format: format.unwrap_or_default(),
         name,
+        for_copy: false,
     };
     let request = deadline(request, client.timeout_or(OVERWRITE_TIMEOUT));
     let response = StorageServiceClient::new(client.channel()).allocate_volume(request).await;

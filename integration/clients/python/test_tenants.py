@@ -125,8 +125,25 @@ class Tenants(unittest.TestCase):
             self.call("dev POST qemu", error, vmid=vmid, force=1, archive=archive["volid"])
             self.root(f"pvesm alloc {storage} 120 vm-120-left.raw 1024")
         self.call("dev DELETE qemu/120?destroy-unreferenced-disks=1")
-        self.assertNotIn("vm-120-left", self.root("pvesm list local"))
-        self.assertIn("vm-120-left", self.root("pvesm list other"))
+        for storage in ("local", "other"):
+            self.assertIn("vm-120-left", self.root(f"pvesm list {storage}"))
+
+    def test_a_guest_with_a_used_vmid_gets_no_data_of_the_earlier_one(self):
+        self.root("qm create 125 --memory 16 --scsi0 local:0.001")
+        self.root("vzdump 125")
+        self.root("pvesm alloc local 125 vm-125-left.raw 1024")
+        self.root("qm destroy 125")
+        backups = f"GET {STORAGE}/content?content=backup&vmid=125"
+        (archive,) = (one["volid"] for one in self.call(f"ops {backups}"))
+        self.call("dev POST qemu", vmid=125, pool="dev", memory=16)
+        self.assertEqual(self.call(f"dev {backups}"), [])
+        denied, left = "^403.*earlier guest", "local:125/vm-125-left.raw"
+        self.call("dev POST qemu", denied, vmid=125, force=1, archive=archive)
+        self.call(f"dev DELETE {STORAGE}/content/{archive}", denied)
+        for line in (left, f"local:0,import-from={left}"):
+            self.call("dev PUT qemu/125/config", denied, scsi1=line)
+        own = self.call(f"dev POST {STORAGE}/content", vmid=125, filename="vm-125-own.raw", size=1024)
+        self.call("dev PUT qemu/125/config", scsi1=own)
 
     def test_text_is_limited_and_escaped_but_what_is_stored_keeps_working(self):
         long, change = "x" * 9000, "dev PUT qemu/130/config"

@@ -154,6 +154,7 @@ async fn prepare(
             virtual_bytes: volume.virtual_bytes,
             format: volume.format.clone(),
             name,
+            for_copy: true,
         };
         let allocated =
             node.local.storage().allocate_volume(deadline(request, SLOW_TIMEOUT)).await?.into_inner();

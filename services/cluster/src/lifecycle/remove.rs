@@ -229,6 +229,9 @@ impl Plan {
 
     /// Archives the files that did not fit in the transaction. The removal is committed, so a failure is only reported.
     async fn move_the_rest(&mut self, node: &LocalNode) {
+        if let Err(error) = references::retire_vmids(&node.store, &self.references.vmids).await {
+            tracing::warn!(%error, "cannot record the VMIDs of the removed node's guests");
+        }
         while !self.references.moves.is_empty() {
             let some = self.references.moves.take(Transaction::MAX_OPERATIONS);
             if let Err(error) = node.store.transact(some).await {

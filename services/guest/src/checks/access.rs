@@ -15,6 +15,7 @@ use quorate_proto::guest::v1::{self as api, ConfigEntry};
 use quorate_types::{GuestKind, Vmid};
 use tonic::Request;
 
+use super::earlier_guests;
 use crate::{
     error::Error,
     ops::disk::borrowed,
@@ -78,24 +79,33 @@ impl Access {
 
     /// Checks the existing volumes that entries attach or import.
     pub(crate) async fn check_volumes(self, guests: &Guests, entries: &[ConfigEntry]) -> Result<(), Error> {
-        let volumes: Vec<VolumeId> = entries
-            .iter()
-            .filter(|entry| references::is_volume_key(&entry.key))
-            .flat_map(|entry| property::parts(&entry.value))
-            .filter_map(|part| part.value.parse::<VolumeId>().ok().filter(|volume| !volume.is_iso()))
-            .collect();
+        let volumes_in = |entry: &ConfigEntry| -> Vec<VolumeId> {
+            property::parts(&entry.value)
+                .filter(|_| references::is_volume_key(&entry.key))
+                .filter_map(|part| part.value.parse::<VolumeId>().ok().filter(|volume| !volume.is_iso()))
+                .collect()
+        };
+        let volumes: Vec<VolumeId> = entries.iter().flat_map(volumes_in).collect();
         if self == Self::Full || volumes.is_empty() {
             return Ok(());
         }
         let users = guests.volumes.volume_users().await?;
         volumes.iter().try_for_each(|volume| users.check_not_taken_over(volume))?;
         // The line alone would keep the guest with that image from being destroyed.
-        volumes.iter().find(|volume| users.names_new_base(volume)).map_or(Ok(()), |volume| {
-            self.require_root(
-                "volume",
-                &format!("'{volume}' names a base image that its guest does not have; omit the base"),
-            )
-        })
+        if let Some(volume) = volumes.iter().find(|volume| users.names_new_base(volume)) {
+            let reason = format!("'{volume}' names a base image that its guest does not have; omit the base");
+            self.require_root("volume", &reason)?;
+        }
+        for entry in entries {
+            // A start overwrites a cloud-init drive before the guest can read it.
+            let is_cdrom = property::find(&entry.value, "media") == Some("cdrom")
+                && property::find(&entry.value, import::OPTION).is_none();
+            for volume in volumes_in(entry).into_iter().filter(|volume| !(is_cdrom && volume.is_cloudinit()))
+            {
+                earlier_guests::check_volume(guests, &users, &volume).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks the keys that are set on a guest. The guest need not be locked: no session can make a container privileged meanwhile.

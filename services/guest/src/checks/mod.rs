@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod advice;
 pub(crate) mod bridges;
 pub(crate) mod capacity;
+pub(crate) mod earlier_guests;
 pub(crate) mod firewall;
 pub(crate) mod network_trial;
 pub(crate) mod privileges;

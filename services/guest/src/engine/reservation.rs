@@ -1,7 +1,7 @@
 //! The VMID of a guest that is being created, restored or cloned.
 
 use quorate_client::Transaction;
-use quorate_daemon::clock::now;
+use quorate_daemon::clock::since_epoch;
 use quorate_formats::{
     guest::{VmConfig, VolumeId},
     paths,
@@ -119,7 +119,7 @@ impl<'a> Reservation<'a> {
             forget_guest(guests, self.vmid, &mut others).await?;
         }
         if !self.is_continued {
-            creation::record(guests, self.vmid, now(), &mut others).await?;
+            creation::record(guests, self.vmid, since_epoch(), &mut others).await?;
         }
         let next = operation.record().committed(config, replaced);
         let permissions = Permissions::Join(self.pool);

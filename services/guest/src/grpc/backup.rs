@@ -11,7 +11,7 @@ use tracing::Instrument as _;
 
 use super::ResponseStream;
 use crate::{
-    checks::access::Access,
+    checks::{access::Access, earlier_guests},
     error::Error,
     jobs::{one_time::check_notification, single},
     ops::{
@@ -166,9 +166,18 @@ impl BackupService for Service {
         &self,
         request: Request<api::ListArchivesRequest>,
     ) -> Result<Response<api::ListArchivesResponse>, Status> {
-        let request = request.into_inner();
+        let (access, request) = (Access::of(&request), request.into_inner());
         let only = if request.vmid == 0 { None } else { Some(vmid(request.vmid)?) };
-        let archives = archives::list(&self.guests, &request.storage, only).await?;
+        let mut archives = archives::list(&self.guests, &request.storage, only).await?;
+        let ids = archives.iter().map(|one| one.volume_id.clone()).collect();
+        let earlier = earlier_guests::archives(&self.guests, &request.storage, ids).await?;
+        if !earlier.is_empty() && !earlier_guests::administers(&self.guests, access, &request.storage).await?
+        {
+            archives.retain(|one| !earlier.contains(&one.volume_id));
+        }
+        for one in &mut archives {
+            one.of_earlier_guest = earlier.contains(&one.volume_id);
+        }
         let (archives, next_page_token) =
             quorate_daemon::page::page(archives, request.page_size, &request.page_token, |one| {
                 one.volume_id.clone()

@@ -12,7 +12,12 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
 use super::{ResponseStream, run_to_completion};
-use crate::{checks::access::Access, error::Error, ops::disk::free, registry::Guests};
+use crate::{
+    checks::{access::Access, earlier_guests},
+    error::Error,
+    ops::disk::free,
+    registry::Guests,
+};
 
 /// Progress reports that a slow reader may be behind; it misses further ones, but never the end.
 const CHANNEL_CAPACITY: usize = 16;
@@ -28,9 +33,18 @@ impl ContentService for Service {
         &self,
         request: Request<api::ListContentRequest>,
     ) -> Result<Response<api::ListContentResponse>, Status> {
+        let access = Access::of(&request);
         let api::ListContentRequest { storage, content, vmid, page_size, page_token } = request.into_inner();
         let vmid = (vmid != 0).then(|| Vmid::try_from(vmid)).transpose().map_err(Error::from)?;
-        let contents = self.guests.contents.list_content(&storage, &content, vmid).await?;
+        let mut contents = self.guests.contents.list_content(&storage, &content, vmid).await?;
+        let ids = contents.iter().map(|one| one.volume_id.clone()).collect();
+        let earlier = earlier_guests::archives(&self.guests, &storage, ids).await?;
+        if !earlier.is_empty() && !earlier_guests::administers(&self.guests, access, &storage).await? {
+            contents.retain(|one| !earlier.contains(&one.volume_id));
+        }
+        for one in &mut contents {
+            one.of_earlier_guest = earlier.contains(&one.volume_id);
+        }
         let (contents, next_page_token) = page(contents, page_size, &page_token, sort_key)?;
         Ok(Response::new(api::ListContentResponse { contents, next_page_token }))
     }
@@ -39,6 +53,8 @@ impl ContentService for Service {
         &self,
         request: Request<api::GetContentRequest>,
     ) -> Result<Response<api::GetContentResponse>, Status> {
+        earlier_guests::check_archive(&self.guests, Access::of(&request), &request.get_ref().volume_id)
+            .await?;
         let content = self.guests.contents.content(&request.into_inner().volume_id).await?;
         Ok(Response::new(api::GetContentResponse { content: Some(content) }))
     }
@@ -97,6 +113,8 @@ impl ContentService for Service {
         &self,
         request: Request<api::UpdateContentRequest>,
     ) -> Result<Response<api::UpdateContentResponse>, Status> {
+        earlier_guests::check_archive(&self.guests, Access::of(&request), &request.get_ref().volume_id)
+            .await?;
         self.guests.contents.update_backup(request.into_inner()).await?;
         Ok(Response::new(api::UpdateContentResponse {}))
     }

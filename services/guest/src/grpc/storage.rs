@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all};
 use guestd_volumes::reserve::{self, Progress};
 use parking_lot::Mutex;
+use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_proto::guest::v1::{self as api, storage_service_server::StorageService};
 use quorate_types::{GuestKind, Vmid};
@@ -12,7 +13,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{ResponseStream, run_to_completion};
-use crate::{error::Error, ops::disk, registry::Guests};
+use crate::{
+    checks::{access::Access, earlier_guests},
+    error::Error,
+    ops::disk,
+    registry::Guests,
+};
 
 /// Serves volumes.
 pub(crate) struct Service {
@@ -56,7 +62,10 @@ impl StorageService for Service {
         &self,
         request: Request<api::AllocateVolumeRequest>,
     ) -> Result<Response<api::AllocateVolumeResponse>, Status> {
-        let (guests, request) = (self.guests.clone(), request.into_inner());
+        let (guests, access, request) = (self.guests.clone(), Access::of(&request), request.into_inner());
+        if request.for_copy {
+            access.require_root("for_copy", "such a volume can hold the data of other guests")?;
+        }
         run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
             let format = match request.format.as_str() {
@@ -75,6 +84,16 @@ impl StorageService for Service {
                 .volumes
                 .allocate(&request.storage, vmid, request.virtual_bytes, format, &request.name)
                 .await?;
+            if !request.for_copy {
+                let id: VolumeId = volume.volume_id.parse()?;
+                guests.volumes.erase_or_free(&id).await?;
+                // The allocation itself needs no quorum.
+                if access == Access::Session
+                    && let Err(error) = earlier_guests::note_allocation(&guests, vmid, &id).await
+                {
+                    tracing::warn!(volume = %id, error = chain(&error), "cannot record the guest of a new volume");
+                }
+            }
             Ok(api::AllocateVolumeResponse { volume: Some(volume) })
         })
         .await

@@ -1,79 +1,87 @@
-//! `priv/quorate/jobs/created/VMID.json`: when the VMID was last given to a new guest. Older archives are of an earlier guest.
-//! For a guest without that time, the file has the time of its first backup.
-//!
-//! The file outlives its guest, so that a restore can continue that guest. It then also names the backup jobs that excluded it.
+//! Reads and writes the [record of a VMID](quorate_formats::guest::creation).
 
-use quorate_client::Transaction;
-use quorate_formats::{guest::purge::excluded_from_jobs, jobs::record::DIRECTORY, paths::JOBS_CFG};
-use quorate_state::Format;
+use std::time::Duration;
+
+use quorate_client::{File, Transaction};
+use quorate_formats::{
+    guest::{
+        creation::{Creation, DIRECTORY, path},
+        purge::excluded_from_jobs,
+    },
+    paths::JOBS_CFG,
+};
 use quorate_types::Vmid;
-use serde::{Deserialize, Serialize};
 
 use super::Guests;
 use crate::error::Error;
 
-#[derive(Default, Serialize, Deserialize)]
-struct Creation {
-    /// Seconds since the epoch; 0 if unknown.
-    time: u64,
-    /// When a guest without a usable creation time was first backed up.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    first_backup: Option<u64>,
-    /// The backup jobs that excluded the guest when it was destroyed.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    excluded_by: Vec<String>,
+/// The attempts of a change that conflicts with another one.
+const ATTEMPTS: usize = 8;
+
+fn parse(vmid: Vmid, file: Option<&File>) -> Result<Creation, Error> {
+    let Some(file) = file else { return Ok(Creation::default()) };
+    Creation::parse(vmid, &file.content)
+        .map_err(|error| Error::file(path(vmid))(std::io::Error::other(error)))
 }
 
-impl Creation {
-    async fn read(guests: &Guests, vmid: Vmid) -> Result<Self, Error> {
-        let Some(file) = guests.store.get(&path(vmid)).await? else { return Ok(Self::default()) };
-        let parsed = Format::V1.parse::<Self>(path(vmid), &file.content);
-        parsed.map_err(|error| Error::file(path(vmid))(std::io::Error::other(error)))
+/// The record in this node's replica.
+pub(crate) async fn read(guests: &Guests, vmid: Vmid) -> Result<Creation, Error> {
+    parse(vmid, guests.store.get(&path(vmid)).await?.as_ref())
+}
+
+/// Changes or creates the record by compare-and-swap, so that a successor's creation is never overwritten.
+pub(crate) async fn update(
+    guests: &Guests,
+    vmid: Vmid,
+    change: impl Fn(&mut Creation) + Send,
+) -> Result<(), Error> {
+    guests.store.ensure_dir(DIRECTORY).await?;
+    let mut attempts = 1;
+    loop {
+        let file = guests.store.get_linearizable(&path(vmid)).await?;
+        let mut creation = parse(vmid, file.as_ref())?;
+        change(&mut creation);
+        match guests
+            .store
+            .put(&path(vmid), creation.encode(), Some(file.map_or(0, |file| file.version)))
+            .await
+        {
+            Err(error) if error.is_conflict() && attempts < ATTEMPTS => attempts += 1,
+            written => return Ok(written.map(drop)?),
+        }
     }
-
-    async fn write(&self, guests: &Guests, vmid: Vmid) -> Result<(), Error> {
-        guests.store.ensure_dir(&directory()).await?;
-        guests.store.put(&path(vmid), self.print(), None).await?;
-        Ok(())
-    }
-
-    fn print(&self) -> Vec<u8> {
-        serde_json::to_vec(&Format::V1.marked(self)).expect("numbers and strings are valid JSON")
-    }
 }
 
-fn directory() -> String {
-    format!("{DIRECTORY}/created")
-}
-
-fn path(vmid: Vmid) -> String {
-    format!("{}/{vmid}.json", directory())
-}
-
-/// Adds the write of a new guest's creation time to its commit.
+/// Adds the write of a new guest's creation time, since the epoch, to its commit.
 pub(crate) async fn record(
     guests: &Guests,
     vmid: Vmid,
-    time: u64,
+    time: Duration,
     transaction: &mut Transaction,
 ) -> Result<(), Error> {
-    guests.store.ensure_dir(&directory()).await?;
-    transaction.put(path(vmid), Creation { time, ..Creation::default() }.print(), None);
+    guests.store.ensure_dir(DIRECTORY).await?;
+    let creation = Creation {
+        time: time.as_secs(),
+        millis: Some(time.subsec_millis()),
+        is_reused: guests.store.get(&path(vmid)).await?.is_some(),
+        ..Creation::default()
+    };
+    transaction.put(path(vmid), creation.encode(), None);
     Ok(())
 }
 
 /// The recorded time, in seconds since the epoch; `None` if the guest predates these files.
 pub(crate) async fn time(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
-    Ok(Some(Creation::read(guests, vmid).await?.time).filter(|time| *time != 0))
+    Ok(Some(read(guests, vmid).await?.time).filter(|time| *time != 0))
 }
 
 /// Returns the time of the guest's first backup, and records `time` if there was none before it.
 pub(crate) async fn first_backup(guests: &Guests, vmid: Vmid, time: u64) -> Result<u64, Error> {
-    let creation = Creation::read(guests, vmid).await?;
+    let creation = read(guests, vmid).await?;
     if let Some(first) = creation.first_backup.filter(|first| *first <= time) {
         return Ok(first);
     }
-    Creation { first_backup: Some(time), ..creation }.write(guests, vmid).await.map(|()| time)
+    update(guests, vmid, |creation| creation.first_backup = Some(time)).await.map(|()| time)
 }
 
 /// The backup jobs that exclude a VMID.
@@ -86,21 +94,21 @@ async fn excluding_jobs(guests: &Guests, vmid: Vmid) -> Result<Vec<String>, Erro
         .collect())
 }
 
-/// Records the backup jobs that exclude a guest that is about to be destroyed. A `purge` leaves none.
+/// Records that a guest is about to be destroyed, with the backup jobs that exclude it. A `purge` leaves none.
 /// Its first backup is forgotten, because a successor may get no record of its own.
 pub(crate) async fn record_exclusions(guests: &Guests, vmid: Vmid, purge: bool) -> Result<(), Error> {
     let excluded_by = if purge { Vec::new() } else { excluding_jobs(guests, vmid).await? };
-    let creation = Creation::read(guests, vmid).await?;
-    if creation.excluded_by != excluded_by || creation.first_backup.is_some() {
-        Creation { excluded_by, first_backup: None, ..creation }.write(guests, vmid).await?;
-    }
-    Ok(())
+    update(guests, vmid, |creation| {
+        (creation.excluded_by, creation.first_backup) = (excluded_by.clone(), None);
+        creation.allocated.clear();
+    })
+    .await
 }
 
 /// The jobs whose exclusion of a VMID was meant for a destroyed guest. Any other was added for the guest to come.
 pub(crate) async fn stale_exclusions(guests: &Guests, vmid: Vmid) -> Result<Vec<String>, Error> {
     // An invalid file must not prevent a new guest, which replaces it.
-    let mut jobs = Creation::read(guests, vmid).await.unwrap_or_default().excluded_by;
+    let mut jobs = read(guests, vmid).await.unwrap_or_default().excluded_by;
     if !jobs.is_empty() {
         let present = excluding_jobs(guests, vmid).await?;
         jobs.retain(|job| present.contains(job));
@@ -142,6 +150,7 @@ mod tests {
             let reservation = Reservation::new(&guests, &operation, GuestKind::Vm, false, "").await.unwrap();
             reservation.continued(is_continued).commit(&config, &[]).await.unwrap();
             assert_eq!(configd.text(JOBS_CFG).unwrap(), format!("{expected}{later}"));
+            assert_eq!(read(&guests, vmid).await.unwrap().is_reused, !is_continued);
         }
     }
 
@@ -153,9 +162,9 @@ mod tests {
         let (vmid, mut transaction) = (Vmid::try_from(100).unwrap(), Transaction::default());
         assert_eq!(time(&guests, vmid).await.unwrap(), None);
 
-        record(&guests, vmid, 1_700_000_000, &mut transaction).await.unwrap();
+        record(&guests, vmid, Duration::from_millis(1_700_000_000_042), &mut transaction).await.unwrap();
         guests.store.transact(transaction).await.unwrap();
-        assert_eq!(configd.text(stored).unwrap(), r#"{"format_version":1,"time":1700000000}"#);
+        assert_eq!(configd.text(stored).unwrap(), r#"{"format_version":1,"time":1700000000,"millis":42}"#);
         assert_eq!(time(&guests, vmid).await.unwrap(), Some(1_700_000_000));
 
         configd.put(stored, r#"{"format_version":2,"time":1700000000}"#);

@@ -3,9 +3,16 @@
 //! Nothing is reserved in advance. configd accepts only the first configuration with a given VMID, so concurrent requests
 //! on any nodes try the free VMIDs in order until each has won one.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use quorate_formats::{datacenter::DatacenterConfig, guest::purge::excluded_from_jobs, paths};
+use quorate_formats::{
+    datacenter::DatacenterConfig,
+    guest::{creation, purge::excluded_from_jobs},
+    paths,
+};
 use quorate_types::Vmid;
 
 use super::Guests;
@@ -80,7 +87,7 @@ pub(crate) async fn inherited(guests: &Guests, vmid: Vmid) -> Vec<String> {
         .collect()
 }
 
-/// Runs `create` with the requested VMID or, if that is 0, with the lowest free one. Those with [`inheritances`] come last.
+/// Runs `create` with the requested VMID or, if that is 0, with the [preferred](creation::preferred) free one. Those with [`inheritances`] come last.
 pub(crate) async fn with_vmid<T, F: Future<Output = Result<T, Error>>>(
     guests: &Guests,
     requested: u32,
@@ -99,11 +106,16 @@ pub(crate) async fn with_vmid<T, F: Future<Output = Result<T, Error>>>(
         .map(|(vmid, _)| vmid)
         .filter(|vmid| range.contains(vmid))
         .collect();
-    let (mut untried, mut last) = (range.clone(), avoided.clone().into_iter());
+    let records = guests.store.list(creation::DIRECTORY).await?;
+    let versions: BTreeMap<u32, u64> =
+        records.iter().filter_map(|entry| Some((creation::vmid_of(&entry.path)?, entry.version))).collect();
+    let mut used = BTreeSet::new();
     for _ in 0..ATTEMPTS_MAX {
-        let used: BTreeSet<u32> = guests.placements().await?.iter().map(|(vmid, _)| vmid.get()).collect();
-        let preferred = untried.find(|number| !used.contains(number) && !avoided.contains(number));
-        let Some(free) = preferred.or_else(|| last.find(|number| !used.contains(number))) else { break };
+        used.extend(guests.placements().await?.iter().map(|(vmid, _)| vmid.get()));
+        let unburdened = range.clone().filter(|number| !used.contains(number) && !avoided.contains(number));
+        let preferred = creation::preferred(unburdened, |number| versions.get(&number).copied());
+        let Some(free) = preferred.or_else(|| avoided.difference(&used).next().copied()) else { break };
+        used.insert(free);
         let vmid = Vmid::try_from(free)?;
         let attempt = create(vmid);
         match attempt.await {

@@ -3,12 +3,14 @@
 use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::{
     credentials,
+    guest::creation::{self, Creation},
     paths::{REPLICATION_CFG, TOKEN_CFG},
     ssh_keys::{self, KEY_FILES},
     syntax::section,
 };
 use quorate_pki::token::{TOKEN_DIRECTORY, TokenRecord};
 use quorate_proto::config::v1::{Entry, EntryKind};
+use quorate_types::Vmid;
 
 use crate::{error::Result, lifecycle::guests, nodes::replication::Removal};
 
@@ -23,6 +25,8 @@ const NAMING_MAX: usize = 64;
 /// The changes to the config store for one removal.
 #[derive(Debug, Default)]
 pub(super) struct References {
+    /// The VMIDs of its guests.
+    pub(super) vmids: Vec<Vmid>,
     /// Operations that withdraw its replicas and move its directory to the archive, in order.
     pub(super) moves: Transaction,
     /// Operations that delete its tokens, SSH keys and list entries.
@@ -70,6 +74,7 @@ pub(super) async fn of(
         guest_file: guests::first_file(&entries),
         ..References::default()
     };
+    references.vmids = entries.iter().filter_map(|entry| vmid_of_config(&entry.path)).collect();
     if !entries.is_empty() {
         references.moves = moves(&entries, &format!("nodes/{name}"), &format!("{archive}/node"));
     }
@@ -93,6 +98,27 @@ pub(super) async fn of(
     references.exposed_tokens =
         credentials::tokens::in_clear_text(&secrets).into_iter().map(str::to_owned).collect();
     Ok(references)
+}
+
+fn vmid_of_config(path: &str) -> Option<Vmid> {
+    let (directory, file) = path.rsplit_once('/')?;
+    file.strip_suffix(".conf")
+        .filter(|_| directory.ends_with("/qemu-server") || directory.ends_with("/lxc"))?
+        .parse()
+        .ok()
+}
+
+/// Gives each of the removed node's guests a creation record unless it has one, so that its VMID is not offered again.
+/// Its disks and archives may remain on shared storages.
+pub(super) async fn retire_vmids(store: &ConfigStore, vmids: &[Vmid]) -> Result<()> {
+    for vmid in vmids {
+        store.ensure_dir(creation::DIRECTORY).await?;
+        match store.put(&creation::path(*vmid), Creation::default().encode(), Some(0)).await {
+            Err(error) if !error.is_conflict() => return Err(error.into()),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Creates the target directories, renames the files, and deletes the source directories, deepest first.

@@ -67,7 +67,8 @@ function columnsOf(type: string): (Column<Content> | false)[] {
       title: "Guest",
       optional: true,
       sort: ({ vmid }) => vmid,
-      cell: ({ vmid }) => (vmid ? <GuestLink vmid={vmid} /> : "–"),
+      cell: ({ vmid, ofEarlierGuest }) =>
+        ofEarlierGuest ? `${vmid} (deleted)` : vmid ? <GuestLink vmid={vmid} /> : "–",
     },
     type === "backup" && {
       title: "Notes",
@@ -158,7 +159,7 @@ function Volumes({ storage, type }: StorageProps & { type: string }) {
         label: "Restore",
         icon: "undo",
         disabled: readOnly.value,
-        run: () => openDialog((close) => <RestoreDialog node={node} volumeId={file.volumeId} close={close} />),
+        run: () => openDialog((close) => <RestoreDialog node={node} backup={file} close={close} />),
       },
       { label: "Copy volume ID", icon: "copy", run: () => navigator.clipboard.writeText(file.volumeId) },
       mayManage &&

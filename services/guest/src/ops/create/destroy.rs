@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
-    access::Privilege::DatastoreAllocateSpace,
+    access::Privilege::DatastoreAllocate,
     guest::{
         VmConfig, VolumeId, purge,
         references::{self, Target},
@@ -56,9 +56,9 @@ pub(crate) async fn destroy(
     let named: Vec<VolumeId> = volumes.iter().cloned().collect();
     volumes.extend(templates::with_renamed(guests, &loaded.config, named).await);
     if unreferenced {
-        // Anybody who may create a guest can choose its VMID, and with it the volumes that this deletes.
+        // They may be of an earlier guest, and anybody who may create a guest can choose its VMID.
         let held = privileges::current(guests).await?;
-        let may_use = |storage: &str| held.has(&privileges::storage_path(storage), DatastoreAllocateSpace);
+        let may_use = |storage: &str| held.has(&privileges::storage_path(storage), DatastoreAllocate);
         volumes.extend(guests.volumes.unreferenced(vmid, &may_use).await?);
     }
     let volumes: Vec<VolumeId> = volumes.into_iter().collect();

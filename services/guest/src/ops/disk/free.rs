@@ -8,7 +8,7 @@ use quorate_formats::{
 };
 
 use crate::{
-    checks::access::Access,
+    checks::{access::Access, earlier_guests},
     error::{Error, VolumeError},
     registry::{Guests, config::check_lock},
 };
@@ -23,6 +23,7 @@ pub(crate) async fn delete_content(
     if FileId::is_meant(volume_id) {
         let id: FileId = volume_id.parse().map_err(VolumeError::from)?;
         access.check_deletion(&id)?;
+        earlier_guests::check_archive(guests, access, volume_id).await?;
         return Ok(guests.contents.delete_file(id, force).await?);
     }
     let volume: VolumeId = volume_id.parse()?;

@@ -8,13 +8,19 @@ use quorate_formats::settings::excerpt;
 use quorate_types::GuestKind;
 
 use super::{container::read_head, find, vma_reader::VmaReader};
-use crate::{checks::access::Access, error::Error, ops::configure::view::masked, registry::Guests};
+use crate::{
+    checks::{access::Access, earlier_guests},
+    error::Error,
+    ops::configure::view::masked,
+    registry::Guests,
+};
 
 /// The configuration in an archive, as the caller may see it.
 pub(crate) async fn config(guests: &Guests, archive: &str, access: Access) -> Result<String, Error> {
     if archive.starts_with('/') {
         access.require_root("archive", "a login cannot choose a host path, only STORAGE:backup/NAME")?;
     }
+    earlier_guests::check_archive(guests, access, archive).await?;
     let path = find(guests, archive).await?;
     let is_vm = path.file_name().is_some_and(|name| name.to_string_lossy().contains(".vma"));
     let kind = if is_vm { GuestKind::Vm } else { GuestKind::Container };

@@ -5,6 +5,7 @@
 //! replaces are deleted: every other one stays, as `unusedN`.
 
 pub(crate) mod container;
+pub(crate) mod identity;
 pub(crate) mod inspect;
 pub(crate) mod vm;
 pub(crate) mod vma_reader;
@@ -31,7 +32,7 @@ use quorate_proto::guest::v1::{RestoreContainerRequest, RestoreRequest};
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
-    checks::access::Access,
+    checks::{access::Access, earlier_guests},
     engine::Reservation,
     error::{Error, VolumeError},
     ops::{
@@ -123,6 +124,7 @@ async fn restore_from(
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     access.check_restore(kind, vmid, &request.archive, &request.entries)?;
+    earlier_guests::check_archive(guests, access, &request.archive).await?;
     let trust = archive_trust(guests, vmid, request.force, request.trust_archive, access).await?;
     if kind == GuestKind::Vm {
         vm::check_entries(&request.entries)?;
@@ -134,6 +136,11 @@ async fn restore_from(
         }
         None => open(guests, &request.archive).await?,
     };
+    if !input.is_verified() {
+        task.progress.log(
+            "the archive is not compressed and has no checksum, so damage to its data cannot be detected",
+        );
+    }
     let is_own_archive = retention::is_own(guests, &path, kind, vmid).await;
     let restorer =
         Restorer { guests, task, request, access, vmid, path: &path, place: &place, is_own_archive };
@@ -161,6 +168,7 @@ pub(crate) fn container_request(request: RestoreContainerRequest) -> RestoreRequ
         entries,
         pool,
         trust_archive,
+        keep_identity,
     } = request;
     RestoreRequest {
         vmid,
@@ -172,6 +180,7 @@ pub(crate) fn container_request(request: RestoreContainerRequest) -> RestoreRequ
         entries,
         pool,
         trust_archive,
+        keep_identity,
         bytes_per_second: 0,
     }
 }
@@ -241,7 +250,7 @@ async fn archive_trust(
 async fn open(guests: &Guests, archive: &str) -> Result<(PathBuf, Place, Held<Decompressor>), Error> {
     let found = find(guests, archive).await?;
     let (place, path) = (guests.storages.place_of(&found).await, found.clone());
-    let open = move || match Decompressor::new(File::open(&path).map_err(Error::file(&path))?) {
+    let open = move || match Decompressor::verifying(File::open(&path).map_err(Error::file(&path))?, &path) {
         Ok(input) => Ok(Held::new(input)),
         Err(error) => Err(Error::Archive { path, source: CopyError::Archive(error) }),
     };
@@ -319,7 +328,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_volume_that_another_mount_point_still_has_is_not_replaced() {
-        let old = "mp0: local:100/vm-100-disk-1.raw,mp=/a,backup=1\nmp1: local:100/vm-100-disk-1.raw,mp=/b\n";
+        let old = "mp0: local:100/vm-100-disk-1.raw,mp=/a,backup=1\nmp1: local:100/vm-100-disk-1.raw,mp=/b,backup=0\n";
         assert!(replaced(&FakeStore::default(), old, "mp0").await.unwrap().is_empty());
     }
 

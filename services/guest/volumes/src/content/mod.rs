@@ -165,5 +165,6 @@ fn of_file(file: FileInfo) -> Content {
         modified: Some(prost_types::Timestamp { seconds: file.modified, nanos: 0 }),
         notes: file.notes,
         protected: file.is_protected,
+        of_earlier_guest: false,
     }
 }

@@ -20,6 +20,9 @@ pub struct Creation {
     /// The milliseconds after `time`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub millis: Option<u32>,
+    /// An earlier guest had the VMID, so a volume that is only named for it may be of either.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reused: bool,
     /// When a guest without a usable creation time was first backed up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_backup: Option<u64>,
@@ -80,7 +83,7 @@ mod tests {
     fn a_record_without_milliseconds_has_an_incarnation() {
         let parse = |text: &str| Creation::parse(Vmid::try_from(100).unwrap(), text.as_bytes()).unwrap();
         assert_eq!(parse(r#"{"format_version":1,"time":17}"#).incarnation(), 17_000);
-        let full = r#"{"format_version":1,"time":17,"millis":5,"allocated":["hp1/local:100/a.raw"]}"#;
+        let full = r#"{"format_version":1,"time":17,"millis":5,"is_reused":true,"allocated":["hp1/local:100/a.raw"]}"#;
         assert_eq!((parse(full).incarnation(), parse(full).encode()), (17_005, full.into()));
     }
 

@@ -139,6 +139,7 @@ async fn allocate(c: Context) -> Result<Value> {
         virtual_bytes: bytes.ok_or_else(invalid)?,
         format: c.text("format"),
         name: if is_file { format!("{vmid}/{name}") } else { name },
+        for_copy: false,
     };
     let allocated = StorageServiceClient::new(c.channel()).allocate_volume(request).await?.into_inner();
     Ok(json!(allocated.volume.unwrap_or_default().volume_id))

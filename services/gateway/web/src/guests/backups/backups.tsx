@@ -78,7 +78,8 @@ function Coverage({ guest }: GuestProps) {
     watch: "jobs.cfg",
   });
   if (!data) return null;
-  const jobs = data.jobs.filter((job) => job.nextRun && job.guests.some(({ vmid }) => vmid === guest.vmid));
+  const selecting = data.jobs.filter((job) => job.nextRun && job.guests.some(({ vmid }) => vmid === guest.vmid));
+  const jobs = data.notBackedUp.includes(guest.vmid) ? [] : selecting;
   const next = Math.min(...jobs.flatMap(({ nextRun }) => (nextRun ? [millis(nextRun)] : [])));
   const link = (
     <Button small href={href.cluster("backup")}>
@@ -125,9 +126,7 @@ export function GuestBackups({ guest }: GuestProps) {
         small
         icon="undo"
         onClick={() =>
-          void openDialog((close) => (
-            <RestoreDialog node={backup.storage.node} volumeId={backup.content.volumeId} close={close} />
-          ))
+          void openDialog((close) => <RestoreDialog node={backup.storage.node} backup={backup.content} close={close} />)
         }
       >
         Restore<span class="sr-only"> the backup of {when(timeOf(backup))}</span>
@@ -144,12 +143,13 @@ export function GuestBackups({ guest }: GuestProps) {
   );
   const notes = ({ content }: Backup) => (
     <>
+      {content.ofEarlierGuest && <Badge tone="warn">Earlier guest with this VMID</Badge>}{" "}
       {content.protected && <Badge tone="good">Protected</Badge>} {content.notes}
     </>
   );
   const columns: Column<Backup>[] = [
     { title: "Created", cell: (backup) => <Time ms={timeOf(backup)} />, sort: timeOf },
-    { title: "Notes", cell: notes, optional: true },
+    { title: "Notes", cell: notes, optional: !query.data?.backups.some(({ content }) => content.ofEarlierGuest) },
     {
       title: "Storage",
       cell: ({ storage }) => <a href={href.storage(storage.node, storage.name, "content")}>{placeOf(storage)}</a>,

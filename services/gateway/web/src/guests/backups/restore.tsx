@@ -3,6 +3,7 @@ import type { CallOptions } from "@connectrpc/connect";
 
 import { BackupService } from "../../../gen/quorate/guest/v1/backup_pb.js";
 import { ContainerService } from "../../../gen/quorate/guest/v1/container_pb.js";
+import type { Content } from "../../../gen/quorate/guest/v1/storage_pb.js";
 import type { GuestResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { guestClient } from "../../api/client.js";
 import { can, canGuest, canSomewhere } from "../../state/permissions.js";
@@ -31,8 +32,9 @@ function notReplaceable(guest: GuestResource, ofContainer: boolean, nodes: strin
   return unchangeable(guest) || (isRunning(guest) ? "Shut it down first." : "");
 }
 
-/** Restores the archive `volumeId` that `node` lists. */
-export function RestoreDialog({ node, volumeId, close }: { node: string; volumeId: string; close: () => void }) {
+/** Restores the archive `backup` that `node` lists. */
+export function RestoreDialog({ node, backup, close }: { node: string; backup: Content; close: () => void }) {
+  const { volumeId, ofEarlierGuest } = backup;
   const [, storageName = "", type, archived = ""] = volumeId.match(/^([^:]+):backup\/vzdump-(qemu|lxc)-(\d+)-/) ?? [];
   const ofContainer = type ? type === "lxc" : /\.t(ar|gz)\b/.test(volumeId);
   const nodes = findStorage(node, storageName)?.shared
@@ -102,6 +104,12 @@ export function RestoreDialog({ node, volumeId, close }: { node: string; volumeI
       disabled={replaced ? obstacle : !mayCreate && "You lack the privilege VM.Allocate."}
     >
       <p class="mono muted">{volumeId}</p>
+      {ofEarlierGuest && original && (
+        <Notice tone={replaced ? "bad" : "warn"}>
+          This is not a backup of {titleOf(original)}, but of an earlier guest with its VMID.
+          {replaced && " Restoring it replaces the present guest with that one, and shows its data to the same users."}
+        </Notice>
+      )}
       {(original || form.values.how === "replace") && (
         <SelectField form={form} name="how" label="Restore" options={ways} />
       )}
@@ -137,7 +145,7 @@ export function RestoreDialog({ node, volumeId, close }: { node: string; volumeI
           form={form}
           name="unique"
           label="Generate new MAC addresses"
-          hint="Needed to run it beside the original."
+          hint="It gets new ones anyway if another guest has those of the backup."
         />
       )}
       {!(replaced && isManaged(replaced)) && <CheckField form={form} name="start" label="Start after the restore" />}

@@ -65,7 +65,7 @@ export function fieldOf({ reason, metadata, message }: Failure): string | undefi
   return FIELD_OF_KEY.get(key) ?? (reason === "KEY_INVALID" && (isDrive(key) || key === "rootfs") ? "size" : undefined);
 }
 
-/** The lowest free VMID. It is not reserved. */
+/** An unused VMID. It is not reserved. */
 export const nextVmid = async (signal?: AbortSignal) => (await client(StatusService).getNextVmid({}, { signal })).vmid;
 
 /** Whether the user will have a privilege on the new guest, through its VMID or its pool. */

@@ -22,7 +22,7 @@ use quorate_types::{GuestKind, Vmid};
 use super::archives::{DUMP, Destination, names, open, read_notes};
 use crate::{
     error::Error,
-    ops::restore::inspect::read_config,
+    ops::restore::{identity, inspect::read_config},
     registry::{Guests, creation},
     task::ProgressSink,
 };
@@ -115,14 +115,13 @@ impl Identity {
     fn read(directory: &Path, name: Name) -> Option<Self> {
         let file = open(OpenOptions::new().read(true), &directory.join(name.to_string())).ok()?;
         let config = VmConfig::parse(&read_config(file, name.kind).ok()?).ok()?;
-        let is_mac = |value: &&str| value.len() == 17 && value.split(':').all(|pair| pair.len() == 2);
-        let nics = config.values().filter(|(key, _)| key.starts_with("net"));
-        let values = nics.flat_map(|(_, line)| property::parts(line)).map(|part| part.value);
-        let mac_addresses = values.filter(is_mac).map(str::to_ascii_lowercase).collect();
-        let uuid = config.get("smbios1").and_then(|line| property::find(line, "uuid"));
         let given = config.get("name").or(config.get("hostname")).map(str::to_ascii_lowercase);
         let given = given.filter(|given| *given != format!("ct{}", name.vmid));
-        Some(Self { uuid: uuid.map(str::to_ascii_lowercase), mac_addresses, name: given })
+        Some(Self {
+            uuid: identity::uuid(&config),
+            mac_addresses: identity::mac_addresses(&config),
+            name: given,
+        })
     }
 
     /// Whether the two are evidently the same guest.
@@ -220,7 +219,7 @@ fn superfluous(names: &[Name], keep: &Retention) -> Vec<Name> {
 fn delete(directory: &Path, name: Name) -> Result<(), Error> {
     let path = directory.join(name.to_string());
     fs::remove_file(&path).map_err(Error::file(path))?;
-    for beside in [format!("{name}.notes"), format!("{}.log", name.stem())] {
+    for beside in [format!("{name}.notes"), format!("{name}.sha256"), format!("{}.log", name.stem())] {
         let _ = fs::remove_file(directory.join(beside));
     }
     Ok(())
@@ -250,7 +249,8 @@ pub(crate) async fn is_own(guests: &Guests, archive: &Path, kind: GuestKind, vmi
     storage.io(move || Ok(is_unmarked(&directory, name))).await.unwrap_or(false)
 }
 
-fn is_unmarked(directory: &Path, name: Name) -> bool {
+/// Whether an archive lacks the [mark](mark_inherited) of an earlier guest.
+pub(crate) fn is_unmarked(directory: &Path, name: Name) -> bool {
     fs::symlink_metadata(inherited_marker(directory, name))
         .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
@@ -266,7 +266,7 @@ fn creation_time(config: &VmConfig, zone: TimeZone) -> Option<Timestamp> {
 }
 
 /// When the VMID was last given to a new guest, on any node.
-async fn recorded_creation(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, Error> {
+pub(crate) async fn recorded_creation(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, Error> {
     let seconds = creation::time(guests, vmid).await?;
     Ok(seconds.and_then(|seconds| local_time(i64::try_from(seconds).ok()?, TimeZone::system())))
 }

@@ -34,8 +34,12 @@ pub(super) fn routes() -> Vec<Route> {
         )
         .min(1)
         .describe("Default: 50.")]),
-        Route::get("/cluster/nextid", "Get the lowest free VMID; it is not reserved.", next_id)
-            .params([Param::vmid("vmid").describe("Check that this VMID is free instead.")]),
+        Route::get(
+            "/cluster/nextid",
+            "Get the lowest VMID that no guest has had; it is not reserved.",
+            next_id,
+        )
+        .params([Param::vmid("vmid").describe("Check that this VMID is free instead.")]),
     ];
     own.into_iter().chain(config::routes()).chain(options::routes()).collect()
 }
