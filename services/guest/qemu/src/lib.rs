@@ -15,7 +15,7 @@
 //! | `virtiofs.rs` | the virtiofsd of each shared directory |
 //! | `agent.rs`, `balloon.rs` | the guest agent; automatic ballooning |
 //! | `aio.rs` | the default I/O engine of a drive |
-//! | `iothreads.rs` | the I/O threads that an old QEMU does not get |
+//! | `faults.rs`, `withheld.rs` | the known faults of QEMU's releases; the options of a drive that would trigger one |
 //! | `isolation.rs` | NICs that start with their link down because of a rejected option |
 //! | `qmp.rs` | the QMP client |
 //! | `monitor.rs` | `qm monitor` |
@@ -34,12 +34,12 @@ pub mod cgroup;
 pub mod descriptors;
 pub mod efi;
 mod error;
+mod faults;
 pub mod fleecing;
 pub mod hardware;
 pub mod host;
 pub mod hot_plug;
 mod huge_pages;
-pub mod iothreads;
 pub mod isolation;
 pub mod launch;
 pub mod leftover;
@@ -55,6 +55,7 @@ mod tpm;
 mod virtiofs;
 pub mod vm;
 mod vms;
+pub mod withheld;
 pub mod write_back;
 pub mod write_limit;
 

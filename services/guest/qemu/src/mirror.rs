@@ -14,16 +14,16 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use guest_core::command_line::parts::of_image;
 use guestd_host::guard::require_volume_check;
 use guestd_volumes::Volumes;
-use quorate_formats::guest::{VmConfig, VolumeId, drive, keys::KeyError};
+use quorate_formats::guest::{VmConfig, VolumeId, drive, keys::KeyError, volume::Access};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::{aio, error::Error, parts, vm::Vm};
+use crate::{aio, error::Error, faults::Fault, parts, vm::Vm};
 
 // These names must not change: a later guestd finds leftovers by them.
 const JOB: &str = "move-disk";
 const TARGET_NODE: &str = "move-target";
-/// The filter node of a mirror that does not block the guest's writes.
+/// The filter node of the mirror.
 const BACKGROUND_NODE: &str = "move-background";
 /// Prefix of the placeholder if the VM is to be resumed. The disk's key follows.
 const HOLD_RUNNING: &str = "move-running-";
@@ -36,6 +36,8 @@ const COPY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const STEP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A mirror has stalled if its backlog has not shrunk for this long, plus as long as it had run before.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest pause for a mirror's first scan.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a job may take for any step but the copy.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -48,8 +50,12 @@ pub async fn add_target(volumes: &Volumes, vm: &Vm, volume: &VolumeId, bytes: u6
         return Ok(());
     }
     let image = aio::image(volumes, volume).await?;
+    // QEMU first zeroes a target that can unmap, which for a thick device takes as long as a copy, and `begin` may pause the
+    // VM meanwhile.
+    let (discard, zeroes) =
+        if image.access == Access::Device { ("ignore", "on") } else { ("unmap", "unmap") };
     let target = json!({
-        "driver": image.format.name(), "node-name": TARGET_NODE, "discard": "unmap", "detect-zeroes": "unmap",
+        "driver": image.format.name(), "node-name": TARGET_NODE, "discard": discard, "detect-zeroes": zeroes,
         "file": image.protocol_node(),
     });
     vm.execute("blockdev-add", target).await.map(drop)
@@ -83,7 +89,56 @@ pub async fn start(vm: &Vm, key: &str, bytes_per_second: u64) -> Result<(), Erro
         "job-id": JOB, "device": format!("drive-{key}"), "target": TARGET_NODE, "sync": "full",
         "speed": bytes_per_second, "auto-dismiss": false, "filter-node-name": BACKGROUND_NODE,
     });
-    vm.execute("blockdev-mirror", mirror).await.map(drop)
+    begin(vm, mirror).await
+}
+
+/// Executes `blockdev-mirror` for a disk in use. The job copies every write that completes after this call.
+///
+/// With [`Fault::MirrorMissesEarlyWrites`], that holds only after the job's first scan. A raw image counts as allocated
+/// throughout, so a full copy covers those writes. For any other image, the VM is paused until the scan has ended.
+pub async fn begin(vm: &Vm, mirror: Value) -> Result<(), Error> {
+    if !Fault::MirrorMissesEarlyWrites.affects(vm.qmp.version()) {
+        return vm.execute("blockdev-mirror", mirror).await.map(drop);
+    }
+    let nodes = vm.execute("query-named-block-nodes", json!({ "flat": true })).await?;
+    let is_raw = |node: &Value| node["node-name"] == mirror["device"] && node["drv"] == "raw";
+    let is_full = mirror["sync"] == "full";
+    if is_full && nodes.as_array().into_iter().flatten().any(is_raw) {
+        return vm.execute("blockdev-mirror", mirror).await.map(drop);
+    }
+    let id = mirror["job-id"].as_str().unwrap_or_default().to_owned();
+    let scanned = async {
+        if is_full {
+            pause(vm).await?;
+        }
+        vm.execute("blockdev-mirror", mirror).await?;
+        wait_for_scan(vm, &id).await
+    }
+    .await;
+    resume(vm).await?;
+    scanned
+}
+
+/// Waits until a mirror has ended its first scan, after which it reports its backlog. Cancels one that takes too long.
+async fn wait_for_scan(vm: &Vm, id: &str) -> Result<(), Error> {
+    let deadline = Instant::now() + SCAN_TIMEOUT;
+    while Instant::now() < deadline {
+        let job = query(vm, id).await?;
+        match job["status"].as_str() {
+            Some("concluded") | None => return Err(failure(vm, &job)),
+            Some("ready") => return Ok(()),
+            Some(_) if job["total-progress"].as_u64() > Some(0) => return Ok(()),
+            Some(_) => sleep(STEP_POLL_INTERVAL).await,
+        }
+    }
+    vm.execute("job-cancel", json!({ "id": id })).await?;
+    let reason = format!(
+        "QEMU {} loses writes while it prepares the copy of a disk, and has not finished that in a pause of {} s; \
+         shut the VM down for this operation, or run it with QEMU 10.0.9, 10.2.2 or a later release of those series",
+        vm.qmp.version(),
+        SCAN_TIMEOUT.as_secs()
+    );
+    Err(Error::Qemu { vmid: vm.vmid.get(), reason })
 }
 
 /// A mirror that copies without catching up.
@@ -147,7 +202,7 @@ pub async fn hold(vm: &Vm, key: &str, bytes: u64) -> Result<(), Error> {
     vm.set_paused_by_daemon(false)
 }
 
-/// Pauses the VM until [`settle`], and returns whether it was running.
+/// Pauses the VM until [`resume`], and returns whether it was running.
 async fn pause(vm: &Vm) -> Result<bool, Error> {
     vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
     let is_running = vm.status() == "running";
@@ -167,12 +222,18 @@ pub async fn settle<E: From<Error>>(
     config: impl Future<Output = Result<VmConfig, E>>,
 ) -> Result<(), E> {
     let cleaned = clean_up(volumes, vm, config).await;
+    resume(vm).await?;
+    cleaned
+}
+
+/// Resumes a VM that [`pause`] has paused.
+async fn resume(vm: &Vm) -> Result<(), Error> {
     if vm.run_state().paused_by_daemon {
         vm.execute("cont", Value::Null).await?;
         vm.set_paused_by_daemon(false)?;
         vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
     }
-    cleaned
+    Ok(())
 }
 
 async fn clean_up<E: From<Error>>(
@@ -185,10 +246,6 @@ async fn clean_up<E: From<Error>>(
         nodes.as_array().into_iter().flatten().filter_map(|node| node["node-name"].as_str()).collect();
     let job = query(vm, JOB).await?;
     if !job.is_null() {
-        // QEMU 10.0 corrupts its heap if the write-blocking mirror of an earlier release ends while the guest writes.
-        if job["status"] != "concluded" && !nodes.contains(BACKGROUND_NODE) {
-            pause(vm).await?;
-        }
         cancel(vm, JOB).await?;
     }
     let held = nodes.iter().copied().find(|name| is_placeholder(name));

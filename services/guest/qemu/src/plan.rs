@@ -26,8 +26,8 @@ use quorate_formats::{
 use quorate_types::Vmid;
 
 use crate::{
-    aio, bridges, efi, error::Error, hardware::Hardware, host, huge_pages, iothreads, launch::QEMU,
-    passthrough, replication, tpm, virtiofs,
+    aio, bridges, efi, error::Error, hardware::Hardware, host, huge_pages, launch::QEMU, passthrough,
+    replication, tpm, virtiofs, withheld,
 };
 
 /// How to start a VM on this node.
@@ -89,7 +89,7 @@ impl Plan {
             replicated: replication.as_ref().map(replication::State::replicated).unwrap_or_default(),
         };
         let launch =
-            command_line::build(&iothreads::limit(config).await, &context).map_err(Error::setting(vmid))?;
+            command_line::build(&withheld::limit(config).await, &context).map_err(Error::setting(vmid))?;
         let hardware = launch.running.map(|running| Hardware::new(running, &settings, &context));
         let tpm = tpm::State::of(volumes, vmid, &settings).await?;
         let directories = virtiofs::plan(&volumes.storages, vmid, &settings).await?;

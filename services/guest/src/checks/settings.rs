@@ -66,7 +66,7 @@ pub(crate) async fn check_settings(
     }
     check_storage_types(guests, vmid, kind, config).await?;
     let mut found = settings::of_restart(kind, config);
-    found.extend(guestd_qemu::iothreads::findings(config).await);
+    found.extend(guestd_qemu::withheld::findings(config).await);
     found.extend(guestd_qemu::passthrough::unplugged(config));
     Ok(found)
 }
@@ -85,7 +85,7 @@ pub(crate) async fn log_findings(guests: &Guests, vmid: Vmid, found: &[Finding])
 pub(crate) async fn warnings(guests: &Guests, vmid: Vmid) -> Result<Vec<String>, Error> {
     let loaded = guests.load_config(vmid).await?;
     let mut found = settings::of_next_start(loaded.kind, &loaded.config);
-    found.extend(guestd_qemu::iothreads::findings(&loaded.config).await);
+    found.extend(guestd_qemu::withheld::findings(&loaded.config).await);
     found.extend(guestd_qemu::passthrough::unplugged(&loaded.config));
     let advice = advice::advice(guests, vmid, loaded.kind, &loaded.config);
     Ok(found.iter().map(ToString::to_string).chain(advice.iter().map(ToString::to_string)).collect())

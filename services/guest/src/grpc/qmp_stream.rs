@@ -4,6 +4,7 @@ use std::{os::fd::AsRawFd as _, sync::Arc, time::Duration};
 
 use guest_core::qmp::{CommandError, Event};
 use guestd_qemu::{
+    mirror,
     qmp::{COMMAND_TIMEOUT, QmpError},
     vm::Vm,
 };
@@ -239,6 +240,8 @@ async fn execute(
             let run = async {
                 if execute == MIRROR {
                     before_mirror(&guests, &vm, &arguments, &ended).await.map_err(reject)?;
+                    mirror::begin(&vm, arguments).await.map_err(|error| reject(error.into()))?;
+                    return Ok(serde_json::json!({}));
                 }
                 flush::before_command(&guests, &vm, &execute).await.map_err(reject)?;
                 let value = connection.execute(&execute, arguments, oob, timeout).await?;

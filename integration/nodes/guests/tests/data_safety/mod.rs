@@ -7,6 +7,7 @@ pub(crate) mod backups;
 mod busy;
 mod containers;
 mod leftovers;
+mod mirrors;
 mod model;
 mod moves;
 mod restarts;

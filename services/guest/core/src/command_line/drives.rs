@@ -131,6 +131,10 @@ fn add_device(vm: &Vm<'_>, disk: &Disk, options: &Properties, device: Options, l
     // `quorum` drops discards. Without UNMAP, Linux frees space by WRITE SAME, which reaches both copies.
     let discards = drive.slot.bus == Bus::Scsi && options.get("discard") == Some("on");
     let device = device.when(is_replicated && discards, "max_unmap_size=0");
+    // Some releases of QEMU hang on a TRIM, so a disk announces it only if it frees space.
+    let is_ata_disk = matches!(drive.slot.bus, Bus::Ide | Bus::Sata) && !drive.is_cdrom;
+    let frees_space = options.get("discard") == Some("on") && !is_replicated;
+    let device = device.when(is_ata_disk && !frees_space, "discard_granularity=0");
     // Linux derives /dev/disk/by-id from it. A serial number takes its place.
     let device_id =
         (drive.slot.bus == Bus::Scsi && options.get("serial").is_none()).then(|| drive.block_node());

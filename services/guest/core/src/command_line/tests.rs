@@ -87,6 +87,15 @@ fn a_guest_never_runs_by_itself_and_has_two_control_sockets() {
 }
 
 #[test]
+fn an_ata_disk_announces_trim_only_if_it_frees_space() {
+    for key in ["ide0", "sata0"] {
+        assert_has(&format!("{key}: local:100/a.raw\n"), &["discard_granularity=0"]);
+        assert_has(&format!("{key}: local:100/a.raw,discard=on\n"), &["!discard_granularity"]);
+    }
+    assert_has("ide2: none,media=cdrom\nscsi0: local:100/a.raw\n", &["!discard_granularity"]);
+}
+
+#[test]
 fn disks_are_named_nodes() {
     assert_has(
         "virtio1: local:100/b.qcow2\nvirtio0: local:100/a.raw,cache=unsafe,discard=on\n",

@@ -32,7 +32,7 @@ pub(super) async fn start(vm: &Vm, trackers: &[Tracker]) -> Result<(), Error> {
             "job-id": job, "device": block_node, "target": target_node, "sync": "none", "copy-mode": "background",
             "auto-dismiss": false,
         });
-        vm.execute("blockdev-mirror", mirror).await?;
+        guestd_qemu::mirror::begin(vm, mirror).await?;
         vm.execute("job-pause", json!({ "id": job })).await?;
     }
     let began = Instant::now();

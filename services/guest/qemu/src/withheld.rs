@@ -1,0 +1,106 @@
+//! Withholds the options of a drive with which the installed QEMU would crash or hang.
+//!
+//! A guest cannot see an I/O thread, so its hardware is the same without one. An IDE or SATA disk without `discard` does not
+//! announce TRIM, so the guest sends none.
+
+use quorate_formats::{
+    guest::{
+        VmConfig,
+        drive::{Bus, Slot},
+    },
+    settings::{Finding, Support},
+    syntax::property,
+};
+
+use crate::{faults::Fault, host};
+
+/// An option that triggers a fault.
+struct Trigger {
+    fault: Fault,
+    option: &'static str,
+    is_set: fn(Bus, &str) -> bool,
+    /// The value that turns it off.
+    off: &'static str,
+    reason: &'static str,
+}
+
+static TRIGGERS: [Trigger; 2] = [
+    Trigger {
+        fault: Fault::ExportWithIothreadAborts,
+        option: "iothread",
+        is_set: |_, value| property::boolean(value) == Some(true),
+        off: "0",
+        reason: "'iothread' is ignored: before version 9.0, QEMU can crash with it in a backup or migration",
+    },
+    Trigger {
+        fault: Fault::DrainDuringTrimDeadlocks,
+        option: "discard",
+        is_set: |bus, value| matches!(bus, Bus::Ide | Bus::Sata) && value == "on",
+        off: "ignore",
+        reason: "'discard' is ignored: this QEMU can hang when a guest trims an IDE or SATA disk; use SCSI, or install \
+                 QEMU 10.0.10, 11.0.1 or a later release of those series",
+    },
+];
+
+/// The key of each drive and the option that this version of QEMU does not get.
+fn of_version<'a>(config: &'a VmConfig, version: &str) -> Vec<(&'a str, &'static Trigger)> {
+    let mut found = Vec::new();
+    for (key, value) in config.values() {
+        let Some(slot) = Slot::of(key) else { continue };
+        for trigger in &TRIGGERS {
+            let is_set =
+                property::find(value, trigger.option).is_some_and(|it| (trigger.is_set)(slot.bus, it));
+            if is_set && trigger.fault.affects(version) {
+                found.push((key, trigger));
+            }
+        }
+    }
+    found
+}
+
+/// The same for the installed QEMU.
+async fn withheld(config: &VmConfig) -> Vec<(&str, &'static Trigger)> {
+    // An unknown version has every fault, so most guests need no query of the version.
+    if of_version(config, "").is_empty() {
+        return Vec::new();
+    }
+    host::qemu_version().await.map(|version| of_version(config, &version)).unwrap_or_default()
+}
+
+/// The configuration from which to build a command line or a hot-plugged drive.
+pub(crate) async fn limit(config: &VmConfig) -> VmConfig {
+    let mut limited = config.clone();
+    for (key, trigger) in withheld(config).await {
+        let off = property::replace_values(limited.get(key).unwrap_or_default(), |part| {
+            (part.key == Some(trigger.option)).then(|| trigger.off.to_owned())
+        });
+        limited.set(key, &off);
+    }
+    limited
+}
+
+/// A warning for each option that `limit` changes.
+pub async fn findings(config: &VmConfig) -> Vec<Finding> {
+    let withheld = withheld(config).await.into_iter();
+    withheld.map(|(key, trigger)| Finding::new(key, Support::Ignored, trigger.reason)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_options_that_trigger_a_fault_of_the_version_are_withheld() {
+        let mut config = VmConfig::default();
+        config.set("ide0", "local:100/vm-100-disk-0.raw,discard=ignore");
+        config.set("sata0", "local:100/vm-100-disk-1.raw,discard=on");
+        config.set("scsi0", "local:100/vm-100-disk-2.raw,discard=on,iothread=1");
+        let options = |version| -> Vec<_> {
+            of_version(&config, version).into_iter().map(|(key, trigger)| (key, trigger.option)).collect()
+        };
+
+        assert_eq!(options("7.2.22"), [("sata0", "discard"), ("scsi0", "iothread")]);
+        assert_eq!(options("10.0.2"), [("sata0", "discard")]);
+        assert_eq!(options("10.0.10"), []);
+    }
+}
