@@ -233,7 +233,7 @@ impl Logins {
         match verdict {
             Ok(permissions) if is_valid => {
                 self.succeeded(realm, &user, from);
-                self.verdicts.forget(&user);
+                self.verdicts.logged_in(&user);
                 Ok((user, permissions))
             }
             verdict => {

@@ -24,20 +24,43 @@ const TTL: Duration = Duration::from_secs(300);
 /// A verdict with the time of its request. Concurrent calls share one request.
 type Verdict = (Instant, Arc<OnceCell<Standing>>);
 
-/// The recent verdicts by user and client address, on which PAM's rules can depend.
+/// What the providers have reported.
 #[derive(Default)]
-pub(super) struct Verdicts(Mutex<BTreeMap<(String, Option<IpAddr>), Verdict>>);
+pub(super) struct Verdicts {
+    /// By user and client address, on which PAM's rules can depend.
+    recent: Mutex<BTreeMap<(String, Option<IpAddr>), Verdict>>,
+    /// The users whose provider's last answer was a rejection.
+    rejected: Mutex<BTreeMap<String, Standing>>,
+}
 
 impl Verdicts {
     fn get(&self, user: &str, from: Option<IpAddr>, now: Instant) -> Arc<OnceCell<Standing>> {
-        let mut all = self.0.lock();
+        let mut all = self.recent.lock();
         all.retain(|_, (requested, _)| now < *requested + TTL);
         all.entry((user.to_owned(), from)).or_insert_with(|| (now, Arc::default())).1.clone()
     }
 
     /// Makes the user's next call consult the provider.
     pub(super) fn forget(&self, user: &str) {
-        self.0.lock().retain(|(name, _), _| name != user);
+        self.recent.lock().retain(|(name, _), _| name != user);
+    }
+
+    /// Records that the user has logged in with a password.
+    pub(super) fn logged_in(&self, user: &str) {
+        self.forget(user);
+        self.settle(user, Standing::Active);
+    }
+
+    /// The standing after a provider's response. A rejection lasts until the provider answers again, because a locked user could
+    /// otherwise get back in by keeping it busy.
+    fn settle(&self, user: &str, reported: Standing) -> Standing {
+        let mut rejected = self.rejected.lock();
+        match reported {
+            Standing::Unverified => return rejected.get(user).copied().unwrap_or(reported),
+            Standing::Active => rejected.remove(user),
+            Standing::NoLogin | Standing::Locked => rejected.insert(user.to_owned(), reported),
+        };
+        reported
     }
 }
 
@@ -91,10 +114,12 @@ impl Logins {
             Job::LookUp { realm: self.providers.with_secret(realm).await?, name }
         };
         let queue = if user == ROOT { ROOT } else { &realm.name };
-        Ok(self.providers.limit(queue, LOGIN_TIMEOUT, workers.run(job)).await.unwrap_or_else(|cause| {
-            tracing::warn!(user, ?cause, "cannot check an account with its provider");
-            Standing::Unverified
-        }))
+        let reported =
+            self.providers.limit(queue, LOGIN_TIMEOUT, workers.run(job)).await.unwrap_or_else(|cause| {
+                tracing::warn!(user, ?cause, "cannot check an account with its provider");
+                Standing::Unverified
+            });
+        Ok(self.verdicts.settle(user, reported))
     }
 }
 
@@ -110,6 +135,16 @@ mod tests {
         assert!(is_known("al@pam", None, now + TTL / 2));
         assert!(!is_known("bo@pam", None, now) && !is_known("al@pam", Some([127, 0, 0, 1].into()), now));
         assert!(!is_known("al@pam", None, now + TTL));
+    }
+
+    #[test]
+    fn a_lock_outlasts_a_silent_provider_and_ends_with_a_login() {
+        let verdicts = Verdicts::default();
+        verdicts.settle("al@corp", Standing::Locked);
+        assert_eq!(verdicts.settle("al@corp", Standing::Unverified), Standing::Locked);
+        assert_eq!(verdicts.settle("bo@corp", Standing::Unverified), Standing::Unverified);
+        verdicts.logged_in("al@corp");
+        assert_eq!(verdicts.settle("al@corp", Standing::Unverified), Standing::Unverified);
     }
 
     #[test]
