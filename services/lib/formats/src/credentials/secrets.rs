@@ -75,8 +75,8 @@ fn in_line<'a>(path: &str, line: &'a str) -> Option<(&'a str, Range<usize>)> {
 
 fn find<'a>(path: &str, text: &'a str) -> Vec<Secret<'a>> {
     let (mut secrets, mut offset, mut bracketed, mut header) = (Vec::new(), 0, "", "");
-    // No daemon reads the users' own notes.
-    let text = if path.starts_with("notes/") { "" } else { text };
+    // No daemon reads the users' own notes, and a firewall's alias may have the name of a secret.
+    let text = if path.starts_with("notes/") || path.ends_with(".fw") { "" } else { text };
     for raw in text.split_inclusive(if text.contains('\n') { '\n' } else { '\r' }) {
         let (line, is_indented) = (raw.trim_end(), raw.starts_with(char::is_whitespace));
         if let Some((name, span)) = in_line(path, line) {
@@ -156,6 +156,7 @@ mod tests {
             ("datacenter.cfg", "http_proxy: http://al:§@proxy:3128\nhttp_proxy: http://proxy:3128\n"),
             ("user.cfg", "user:a@pve:1:0:::::§:\nuser:b@pve:1:0:::::x:\ntoken:a@pve!t:0:1::\n"),
             ("corosync.conf", "totem {\n  token: 3000\n  key: §\n  keyfile: /a\n}\n"),
+            ("firewall/100.fw", "[ALIASES]\nsecret 10.0.0.1\n"),
             ("status.cfg", "influxdb: a\n\ttoken §\n"),
             ("storage.cfg", "cifs: a\n\toptions vers=3,password=§\n"),
         ] {
