@@ -26,8 +26,9 @@ const WARNING: &str = "the expected votes are overridden on all members of this 
 
 /// Override the number of expected votes at run time.
 ///
-/// Use this only if the missing nodes are known to be powered off. The remaining members become quorate if their votes are a
-/// majority of the new value, which cannot be lower than the votes present. The configuration is not modified. The override ends
+/// Use this only if the missing nodes are known to be powered off. The command fails if one of them answers and has
+/// quorum. The remaining members become quorate if their votes are a majority of the new value, which cannot be lower than the votes
+/// present. The configuration is not modified. The override ends
 /// after 30 minutes unless HA guests depend on it (see --for), on a reboot, or when all missing nodes have returned or were removed; 'pvecm log' records
 /// that. It survives changes of corosync.conf.
 ///
@@ -44,7 +45,7 @@ Examples:
   pvecm expected 1 --for never            no expiry, as in corosync
   pvecm expected 1 --dry-run              preview the result
 
-Exit status: 0 success; 1 quorumd is unreachable or rejects the value, or the override was not confirmed.")]
+Exit status: 0 success; 1 quorumd is unreachable or rejects the value, a missing node has quorum, or the override was not confirmed.")]
 pub(crate) struct Args {
     /// New number of expected votes
     #[arg(value_name = "VOTES", allow_negative_numbers = true, value_parser = positive)]

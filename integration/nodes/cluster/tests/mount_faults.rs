@@ -11,7 +11,7 @@ use std::{
 use cluster_tests::{
     Lab, cli,
     mount::{self, create_new, directories, errno, overwrite},
-    replicas, wait,
+    networks, replicas, wait,
 };
 use nix::errno::Errno;
 use playground::{Error, Groups};
@@ -78,7 +78,17 @@ async fn a_minority_is_read_only_and_equal_again_when_it_is_healed() {
 /// reported. `docs/internals/replication.md`, "After an override".
 #[tokio::test(flavor = "multi_thread")]
 async fn after_an_override_what_one_side_wrote_is_replaced_kept_and_reported() {
-    let Some((lab, at)) = three().await else { return };
+    if !mount::possible() || !networks::possible() {
+        return;
+    }
+    // Only a partition of namespaces also cuts the gateways, whose answer would prevent the override.
+    let lab = Lab::cluster_apart(3).await;
+    let mut at = Vec::new();
+    for node in lab.all() {
+        let mounted = mount::inside(node).await;
+        mount::writable(&mounted, true).await;
+        at.push(mounted);
+    }
     overwrite(&at[0].join("f"), b"before").expect("writable");
     lab.settled(&lab.all()).await;
     if !cut_off_the_third(&lab).await {

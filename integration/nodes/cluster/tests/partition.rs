@@ -110,7 +110,7 @@ async fn what_an_overridden_minority_wrote_is_kept_as_conflict_copies() {
     if !possible() {
         return;
     }
-    let lab = Lab::cluster(3).await;
+    let lab = Lab::cluster_apart(3).await;
     let (first, minority) = (lab.node(1), lab.node(3));
     cli::put(first, "both", "from before\n").await;
     lab.settled(&lab.all()).await;
@@ -169,6 +169,9 @@ async fn what_a_node_wrote_that_nobody_heard_is_kept_aside_and_counted() {
     if !split(&lab).await {
         return;
     }
+    // A partition on loopback leaves the gateways connected.
+    let rejected = cli::pvecm(minority, &["expected", "1"]).await;
+    assert!(rejected.err.starts_with("error[NODE_ANSWERS]"), "{rejected:?}");
     for node in majority {
         // Its supervisor may be ahead of us.
         let _ = node.kill(Some("configd")).await;

@@ -129,8 +129,10 @@ async fn a_guest_whose_configuration_was_moved_starts_only_where_it_cannot_run_t
     // The power of the owner fails: its lease stays until an operator says that it is off.
     let from = there.root().as_path().join("var/lib/vz/images/100");
     let to = here.root().as_path().join("var/lib/vz/images/100");
-    there.kill(None).await.expect("the node runs");
+    crate::ha_exemptions::stop(there, "membershipd").await;
     lab.settled(&[here, lab.node(2)]).await;
+    refused(here, &["start", "100", "--node-is-off", "hp3"], "NODE_ANSWERS").await;
+    there.kill(None).await.expect("the node runs");
     std::fs::create_dir_all(&to).expect("a directory");
     std::fs::copy(from.join("vm-100-disk-0.raw"), to.join("vm-100-disk-0.raw")).expect("a copy");
     move_config(&[here], "hp3", "hp1").await;

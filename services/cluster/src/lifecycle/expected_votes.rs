@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_daemon::client::deadline;
+use quorate_pki::probe::{self, Evidence, Witness};
 use quorate_proto::{
     gateway::v1::{OverrideVotesRequest, OverrideVotesResponse},
     quorum::v1::{QuorumStatus, SetExpectedRequest, quorum_device::Vote, quorum_node::State},
@@ -39,7 +40,8 @@ const LATE_VOTE_INTERVAL: Duration = Duration::from_secs(1);
 /// Overrides the expected votes on behalf of `caller`.
 ///
 /// # Errors
-/// INVALID_ARGUMENT, reason `TOO_FEW_EXPECTED_VOTES` and others of quorumd; FAILED_PRECONDITION, reason `NO_RING`.
+/// INVALID_ARGUMENT, reason `TOO_FEW_EXPECTED_VOTES` and others of quorumd; FAILED_PRECONDITION, reason `NO_RING` or
+/// `NODE_ANSWERS`.
 pub async fn set(
     node: &Arc<LocalNode>,
     caller: &str,
@@ -54,6 +56,9 @@ pub async fn set(
         None => LIFETIME_DEFAULT,
     };
     let before = node.daemons.quorum_status().await.context(&what)?;
+    if !only_shortens(&before, votes, lifetime, SystemTime::now()) {
+        require_no_rival(node, &what, &before).await?;
+    }
     if request.validate_only {
         return dry_run(&what, votes, lifetime, &before);
     }
@@ -78,6 +83,25 @@ pub async fn set(
         node.tasks.spawn(node.shutdown.clone().run_until_cancelled_owned(late));
     }
     Ok(response(&after, expires(&after), missing))
+}
+
+/// Whether the request only brings the end of the active override forward, which is the way out if both sides have quorum.
+fn only_shortens(status: &QuorumStatus, votes: u32, lifetime: Duration, now: SystemTime) -> bool {
+    let Some(active) = status.expected_override else { return false };
+    let end = active.expires.and_then(|end| SystemTime::try_from(end).ok());
+    let left = end.map_or(Duration::MAX, |end| end.duration_since(now).unwrap_or_default());
+    active.expected_votes == votes && !lifetime.is_zero() && lifetime <= left
+}
+
+/// Rejects the override if a missing node answers and has quorum.
+async fn require_no_rival(node: &LocalNode, what: &str, status: &QuorumStatus) -> Result<()> {
+    let rival = probe::find(&node.store, &node.root, &missing(status), Evidence::Quorate).await;
+    let Some(Witness { node: name, address }) = rival else { return Ok(()) };
+    let message = format!(
+        "{what}: node '{name}' answers at {address} and has quorum, so guests could run twice; {NOTHING_CHANGED}; \
+         work on that node and repair the ring's network, or power off all missing nodes"
+    );
+    Err(Error::new(Code::FailedPrecondition, Reason::NodeAnswers, message).with_all([("node", name)]))
 }
 
 /// Writes the audit entry if the override that began at `began` still applies when the node gains quorum.
@@ -223,7 +247,7 @@ async fn add(node: &LocalNode, note: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::quorum::v1::QuorumNode;
+    use quorate_proto::quorum::v1::{ExpectedOverride, QuorumNode};
 
     use super::*;
 
@@ -235,6 +259,22 @@ mod tests {
         };
         let nodes = vec![node("n1", State::Member), node("n2", State::Dead)];
         QuorumStatus { total_votes, quorate, ring_present: true, nodes, ..QuorumStatus::default() }
+    }
+
+    #[test]
+    fn only_an_earlier_end_of_the_same_override_is_not_checked() {
+        let (now, seconds) = (SystemTime::UNIX_EPOCH, Duration::from_secs);
+        let until = |end: Option<u64>| {
+            let expires = end.map(|end| (now + seconds(end)).into());
+            let active = ExpectedOverride { expected_votes: 1, expires, ..ExpectedOverride::default() };
+            QuorumStatus { expected_override: Some(active), ..status(1, true) }
+        };
+        assert!(only_shortens(&until(None), 1, seconds(1), now));
+        assert!(only_shortens(&until(Some(60)), 1, seconds(1), now));
+        assert!(!only_shortens(&until(Some(60)), 1, seconds(61), now));
+        assert!(!only_shortens(&until(Some(60)), 1, Duration::ZERO, now));
+        assert!(!only_shortens(&until(None), 2, seconds(1), now));
+        assert!(!only_shortens(&status(1, false), 1, seconds(1), now));
     }
 
     #[test]

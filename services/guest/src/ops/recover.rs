@@ -14,6 +14,7 @@ use quorate_formats::{
     ha::status::{self as ha_status, AgentState, AgentStatus},
     paths,
 };
+use quorate_pki::probe::{self, Evidence, Witness};
 use quorate_proto::{
     guest::v1::{ConfigEntry, SetConfigRequest, SetConfigResponse, VolumeDeletion},
     ha::v1::{
@@ -194,6 +195,8 @@ pub(crate) async fn take_over(
     if node.is_empty() || node == guests.node {
         return Ok(None);
     }
+    // The probe can take seconds, so it precedes the reads on which the transaction depends.
+    let is_off = require_off(guests, vmid, node).await;
     let _guest_lock = guests.lock_guest(vmid).await;
     let guest = offline_guest(guests, vmid).await?;
     let (holder, lease_version) = lease::holder(guests, vmid).await?;
@@ -209,8 +212,11 @@ pub(crate) async fn take_over(
         }
         _ => transaction.check(lease_file::path(vmid), lease_version),
     }
+    if let Some(guest) = guest.as_ref().filter(|guest| guest.node != node) {
+        return Err(guest.unreachable("start"));
+    }
+    is_off?;
     match guest {
-        Some(guest) if guest.node != node => return Err(guest.unreachable("start")),
         Some(guest) => {
             let (kind, mut config) = (guest.loaded.kind, guest.loaded.config.clone());
             // A stray instance continues with the hardware that it has.
@@ -246,6 +252,17 @@ pub(crate) async fn take_over(
         guests.cluster_log(Priority::Warning, format!("guest {vmid}: {warning}")).await;
     }
     Ok(Some(warnings))
+}
+
+/// Rejects the operator's word that a node is powered off if that node answers.
+pub(crate) async fn require_off(guests: &Guests, vmid: Vmid, node: &str) -> Result<(), Error> {
+    let found = probe::find(&guests.store, &guests.root, &[node.to_owned()], Evidence::Running).await;
+    let Some(Witness { node, address }) = found else { return Ok(()) };
+    let message = format!(
+        "cannot recover guest {vmid}: node '{node}' is not powered off, as it answers at {address}; nothing was changed; \
+         repair its connection to the ring, or power it off"
+    );
+    Err(status::error(Code::FailedPrecondition, Reason::NodeAnswers, message, [("node", node)]).into())
 }
 
 /// Whether the guest has a process here that was reported as stray.

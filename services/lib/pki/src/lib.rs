@@ -8,6 +8,7 @@
 //! | [`token`] | join tokens and their stored records |
 //! | [`fingerprint`], [`tls`] | certificate pinning, and the TLS configuration of both sides |
 //! | [`nodes`], [`peer`] | finding another node's gateway, and connecting to it |
+//! | [`probe`] | asking missing nodes whether they still run |
 //! | [`transfer`] | bulk data between nodes |
 //! | [`validity`] | diagnosing a connection that fails because of a wrong clock |
 //! | [`paths`] | where the config store keeps certificates and gateway addresses |
@@ -20,6 +21,7 @@ pub mod identity;
 pub mod nodes;
 pub mod paths;
 pub mod peer;
+pub mod probe;
 pub mod tls;
 pub mod token;
 pub mod transfer;

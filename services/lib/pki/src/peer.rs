@@ -162,7 +162,16 @@ pub async fn connect(
     config: Arc<ClientConfig>,
     limit: Duration,
 ) -> Result<DaemonChannel, DialError> {
-    let stream = dial(address, config.clone(), limit).await?;
+    Ok(channel(dial(address, config.clone(), limit).await?, address, config, limit))
+}
+
+/// A channel that begins with an established connection.
+pub(crate) fn channel(
+    stream: TlsStream<TcpStream>,
+    address: &str,
+    config: Arc<ClientConfig>,
+    limit: Duration,
+) -> DaemonChannel {
     let first = Arc::new(Mutex::new(Some(stream)));
     let again = address.to_owned();
     let connector = tower::service_fn(move |_: Uri| {
@@ -181,10 +190,10 @@ pub async fn connect(
         .connect_timeout(limit)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    Ok(traced(endpoint.connect_with_connector_lazy(connector)))
+    traced(endpoint.connect_with_connector_lazy(connector))
 }
 
-async fn dial(
+pub(crate) async fn dial(
     address: &str,
     config: Arc<ClientConfig>,
     limit: Duration,

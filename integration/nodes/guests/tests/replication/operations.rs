@@ -288,8 +288,10 @@ async fn a_forced_promotion_keeps_the_former_primarys_copy() {
     let promote = words("promote 100-0 --node-is-off hp1 --accept-data-loss");
     run_refused(third, "pvesr", &promote, "REPLICATION_ROLE_MISMATCH").await;
 
-    first.kill(None).await.expect("the node runs");
+    crate::ha_exemptions::stop(first, "membershipd").await;
     lab.settled(&[second, third]).await;
+    run_refused(third, "pvesr", &promote, "NODE_ANSWERS").await;
+    first.kill(None).await.expect("the node runs");
     run_ok(third, "pvesr", &words("promote 101-0 --node-is-off hp1")).await;
     run_refused(third, "pvesr", &promote[..4], "REPLICA_NOT_CURRENT").await;
     run_ok(third, "pvesr", &promote).await;

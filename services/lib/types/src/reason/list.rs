@@ -38,6 +38,7 @@ reasons! {
         KeyNotUsable = "KEY_NOT_USABLE": "The ring's key or cipher settings cannot be used.",
         LinksNotUsable = "LINKS_NOT_USABLE": "The ring's links cannot be set up as configured.",
         MessageTooLong = "MESSAGE_TOO_LONG": "A message exceeds the ring's size limit.",
+        NodeAnswers = "NODE_ANSWERS": "A node that an override treats as powered off answers; repair the ring, or power it off.",
         NodeNotListed = "NODE_NOT_LISTED": "The node is not listed in corosync.conf.",
         NoExpectedVotes = "NO_EXPECTED_VOTES": "The expected votes must be at least 1.",
         NoRing = "NO_RING": "The node is not in a ring, or the ring is still forming.",

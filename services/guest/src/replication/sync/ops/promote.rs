@@ -20,7 +20,7 @@ use tonic::Code;
 use crate::{
     error::Error,
     ha,
-    ops::recover::{commit_offline, remove_ended_lock, tool},
+    ops::recover::{commit_offline, remove_ended_lock, require_off, tool},
     registry::{Guests, config::check_lock, lease, parse_config},
     replication::{
         rejected,
@@ -47,6 +47,8 @@ pub(crate) async fn promote(
 ) -> Result<PromoteReplicaResponse, Error> {
     let id = JobId { vmid: Vmid::try_from(request.vmid)?, number: request.number };
     let vmid = id.vmid;
+    // The probe can take seconds, so it precedes the reads on which the transaction depends.
+    let is_off = require_off(guests, vmid, &request.node_is_off).await;
     if !store::jobs(guests, Read::Latest).await?.value.contains(id) {
         let message = format!("replication job '{id}' does not exist; see 'pvesr list'");
         return Err(Error::Replication {
@@ -71,6 +73,7 @@ pub(crate) async fn promote(
         let cause = format!("node '{from}' is online; migrate the guest instead, or power that node off");
         return Err(rejected(vmid, Reason::ReplicationRoleMismatch, cause));
     }
+    is_off?;
     if data_time.is_some() && !request.accept_data_loss {
         let cause = format!(
             "the replica on node '{to}' may lack acknowledged writes; wait for node '{from}', or add --accept-data-loss"
