@@ -133,6 +133,10 @@ pub enum Error {
     #[error("{field}: {description}")]
     InvalidField { field: &'static str, description: String },
 
+    #[error(
+        "guest {0} has been deleted or replaced in the meantime, so nothing was changed; check the current list of guests"
+    )]
+    GuestReplaced(u32),
     #[error("unknown method '{0}'")]
     UnknownMethod(String),
     #[error("this call cannot be forwarded to another node; run it on '{0}'")]
@@ -284,6 +288,7 @@ impl Error {
                 with(ResourceExhausted, Reason::TooManyCalls, &[("limit", limit)])
             }
             Self::InvalidField { field, description } => status::invalid_field(*field, description),
+            Self::GuestReplaced(vmid) => with(Code::Aborted, Reason::GuestReplaced, &[("vmid", vmid)]),
             Self::UnknownMethod(path) => with(Unimplemented, Reason::UnknownMethod, &[("path", path)]),
             Self::NotForwardable(node) => with(PermissionDenied, Reason::NotPassedOn, &[("node", node)]),
             Self::NodeUnknown(node) => with(NotFound, Reason::NodeUnknown, &[("node", node)]),

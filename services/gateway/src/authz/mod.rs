@@ -27,7 +27,7 @@ pub(crate) mod text_limits;
 mod volumes;
 
 pub use method::Method;
-pub(crate) use requirements::Requirements;
+pub(crate) use requirements::{Requirements, config_of};
 pub use rule::Rule;
 pub use table::method;
 

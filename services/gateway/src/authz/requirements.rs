@@ -245,7 +245,8 @@ impl Requirements {
     }
 }
 
-async fn config_of(store: &ConfigStore, vmid: u32) -> Result<(GuestKind, VmConfig), Error> {
+/// The type and configuration of a guest; an empty VM if there is no such guest.
+pub(crate) async fn config_of(store: &ConfigStore, vmid: u32) -> Result<(GuestKind, VmConfig), Error> {
     let found = store.guest(vmid).await?;
     let (Some(Guest { node, r#type, .. }), Ok(vmid)) = (found, Vmid::try_from(vmid)) else {
         return Ok((GuestKind::Vm, VmConfig::default()));

@@ -6,6 +6,7 @@
 //! | `addresses.rs` | listeners on the host's other addresses and on the floating address |
 //! | `limits.rs`, `connections.rs`, `anonymous.rs` | limits of the ports; connection pools; requests before login |
 //! | `router.rs` | authorization and dispatch |
+//! | `incarnation.rs` | the precondition that a VMID still belongs to the guest that the caller saw |
 //! | `local.rs`, `daemons.rs` | forwarding to this node's daemons |
 //! | `remote.rs`, `guest_routing.rs` | forwarding to another node, by name or by guest |
 //! | `abort.rs`, `framing.rs` | aborting calls whose credentials were revoked; frames and messages of forwarded bodies |
@@ -20,6 +21,7 @@ pub mod daemons;
 pub mod framing;
 pub mod guest_routing;
 pub mod health;
+mod incarnation;
 pub mod limits;
 pub mod listen;
 pub mod local;

@@ -39,7 +39,7 @@ use super::{
     anonymous,
     connections::Connection,
     daemons::{Daemons, daemon_of},
-    guest_routing, local, messages,
+    guest_routing, incarnation, local, messages,
     remote::{self, Peers},
     revocation::{Rechecks, Revocations},
 };
@@ -235,6 +235,7 @@ impl ProxyState {
                 let checked = self.check_privileges(call, body, node, &caller).await;
                 body = checked.inspect_err(|error| log_rejection(target.1, error))?;
             }
+            incarnation::check(&self.store, &parts.headers).await?;
             Ok::<_, Error>(
                 self.dispatch(Request::from_parts(parts, body), target, named, &caller, &name).await,
             )

@@ -5,11 +5,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use futures_util::future::try_join_all;
 use quorate_client::ConfigStore;
 use quorate_daemon::client::{DEADLINE, deadline};
+use quorate_formats::guest::creation::{self, Creation};
 use quorate_proto::{
     config::v1::{GetGeneratedRequest, GetGuestPropertiesRequest, GuestProperties},
     usage::v1::GuestResource,
 };
-use quorate_types::GuestKind;
+use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
 use tonic::{Code, Status};
 
@@ -62,6 +63,12 @@ async fn refreshed(known: &Described, store: &ConfigStore) -> Result<Described, 
             _ => changed.push(guest),
         }
     }
+    // Before the properties, so that an earlier guest's name never appears with the incarnation of its successor.
+    let mut incarnations = Vec::new();
+    for batch in changed.chunks(SINGLE_READS_MAX) {
+        let reads: Vec<_> = batch.iter().map(|guest| incarnation(store, guest.vmid)).collect();
+        incarnations.extend(try_join_all(reads).await?);
+    }
     let reads: Vec<_> = if changed.len() > SINGLE_READS_MAX {
         vec![properties(store, 0)]
     } else {
@@ -69,13 +76,25 @@ async fn refreshed(known: &Described, store: &ConfigStore) -> Result<Described, 
     };
     let configs = try_join_all(reads).await?.into_iter().flatten();
     let configs: BTreeMap<_, _> = configs.map(|config| (config.vmid, config.properties)).collect();
-    for guest in changed {
+    for (guest, incarnation) in changed.into_iter().zip(incarnations) {
         let entries = configs.get(&guest.vmid).into_iter().flatten();
         let entries = entries.map(|(key, value)| (key.as_str(), value.as_str()));
+        // The record is written when a creation ends, so a reserved VMID still has that of the earlier guest.
+        let is_reserved = entries.clone().filter(|(_, value)| !value.is_empty()).eq([("lock", "create")]);
+        let incarnation = (!is_reserved).then_some(incarnation);
         let described = describe(guest.vmid, GuestKind::of_index(&guest.r#type), entries, 0);
-        guests.insert(guest.vmid, (guest.version, Arc::new(GuestResource { node: guest.node, ..described })));
+        let described = GuestResource { node: guest.node, incarnation, ..described };
+        guests.insert(guest.vmid, (guest.version, Arc::new(described)));
     }
     Ok(guests)
+}
+
+/// The incarnation of a guest. It changes only together with the configuration. An unreadable record counts as none.
+async fn incarnation(store: &ConfigStore, vmid: u32) -> Result<u64, Error> {
+    let Ok(vmid) = Vmid::try_from(vmid) else { return Ok(0) };
+    let record = store.get(&creation::path(vmid)).await?;
+    let record = record.and_then(|file| Creation::parse(vmid, &file.content).ok());
+    Ok(record.map_or(0, |record| record.incarnation()))
 }
 
 /// The properties of one guest, or of all for 0. A guest that was just deleted has none.

@@ -10,7 +10,7 @@ export function whenUnauthenticated(handler: () => void): void {
   onUnauthenticated = handler;
 }
 
-/** A guest as the user saw it. A node of an earlier release reports no incarnation. */
+/** A guest as the user saw it. One that is being created has no incarnation yet. */
 export interface SeenGuest {
   vmid: number;
   incarnation?: bigint;

@@ -78,12 +78,12 @@ export const mayUseHa = () => can("/", "Sys.Console");
 /** How long to wait for a new guest to appear in the live store. */
 const ARRIVAL_TIMEOUT = 5000;
 
-/** Waits until the live store has a guest, or for a few seconds. */
+/** Waits until the live store has a guest whose creation has ended, or for a few seconds. */
 export function arrival(vmid: number): Promise<void> {
   let unsubscribe = () => {};
   return new Promise<void>((resolve) => {
     setTimeout(resolve, ARRIVAL_TIMEOUT);
-    unsubscribe = guests.subscribe(() => findGuest(vmid) && resolve());
+    unsubscribe = guests.subscribe(() => (findGuest(vmid)?.lock ?? "create") !== "create" && resolve());
   }).then(() => unsubscribe());
 }
 
