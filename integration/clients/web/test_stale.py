@@ -139,7 +139,7 @@ class Stale(Case):
 
     def test_a_boot_disk_returns_to_its_slot(self):
         page = self.page
-        self.create(501, "--scsihw virtio-scsi-pci --sata1 shared:0.001 --ide2 none,media=cdrom --boot order=sata1;ide2")
+        self.create(501, "--scsihw lsi --sata1 shared:0.001 --ide2 none,media=cdrom --boot order=sata1;ide2")
         self.as_root("/guest/501/hardware")
         page.menu("Actions for Disk sata1", "Detach…")
         self.submit("Detach")
