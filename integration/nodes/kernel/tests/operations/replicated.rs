@@ -55,7 +55,8 @@ fn assert_both_hold(name: &str, byte: u8) {
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
 fn long_both_copies_on_lvm_follow_their_vm() {
-    let cluster = cluster(2);
+    // A synchronous job needs a third vote.
+    let cluster = cluster(3);
     separate_volume_groups(&cluster);
     eventually("hp2 is back", || cluster.try_on(2, "pvecm cfg mkdir -p probe"));
     let storages = "lvmthin: thin\n\tvgname nearvg\n\tthinpool data\n\nlvm: thick\n\tvgname nearvg\n";

@@ -12,34 +12,35 @@ const GUEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../guests/data/guest.b
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
 fn long_zfs_replicas_follow_their_vms() {
-    play(&["vm", "namesake", "taken_over"]);
+    play(2, &["vm", "namesake", "taken_over"]);
 }
 
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
 fn long_zfs_replicas_follow_containers_migrations_and_copies() {
-    play(&["container", "without_job", "copies"]);
+    play(2, &["container", "without_job", "copies"]);
 }
 
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
 fn long_ha_recovers_a_vm_from_its_zfs_replica() {
-    play(&["recovery"]);
+    play(2, &["recovery"]);
 }
 
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
 fn long_a_zfs_run_keeps_the_only_copy_of_a_write() {
-    play(&["undone"]);
+    play(3, &["undone"]);
 }
 
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
 fn long_a_scheduled_zfs_job_becomes_synchronous() {
-    play(&["synchronous"]);
+    play(3, &["synchronous"]);
 }
 
-fn play(scenarios: &[&str]) {
+/// A synchronous job needs a third node, which has no pool.
+fn play(nodes: u8, scenarios: &[&str]) {
     require_vm();
     zfs_pool("tank1", 256);
     zfs_pool("tank2", 256);
@@ -49,7 +50,7 @@ fn play(scenarios: &[&str]) {
          done"
     ));
     // Without udev, whose links would have the pools' real names.
-    let cluster = start_nodes(2);
+    let cluster = start_nodes(nodes);
     cluster.put("storage.cfg", &format!("{LOCAL}zfspool: zfs\n{ZFS}\tcontent images,rootdir\n"));
     let mut script = Command::new(format!("{DIRECTORY}/replication.sh"));
     script.arg(&cluster.directory).arg(cluster.program.parent().expect("a directory")).arg(GUEST);

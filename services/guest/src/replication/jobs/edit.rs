@@ -26,7 +26,7 @@ use crate::{
     error::Error,
     registry::{Guests, LoadedConfig, config::check_lock, parse_config},
     replication::{
-        peer, scheduled,
+        peer, rejected, scheduled,
         store::{self, Read, Stored},
         sync,
     },
@@ -137,6 +137,11 @@ async fn plan(
     let sets = |key: &str| request.entries.iter().any(|it| it.key == key && !it.value.is_empty());
     if change.begins || change.resumes || change.ends_async_state {
         check_target(guests, job, &owner).await?;
+        if job.mode == Mode::Sync
+            && let Some(obstacle) = sync::vote_obstacle(guests, [&owner, &job.target]).await
+        {
+            return Err(rejected(vmid, Reason::ReplicationUnsupported, obstacle));
+        }
         warnings = match job.mode {
             Mode::Sync => sync::check(guests, vmid, &loaded, &job.target, job.allows_async_state).await?,
             Mode::Scheduled => scheduled::check(guests, vmid, &loaded, &owner, &job.target).await?,

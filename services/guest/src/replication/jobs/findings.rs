@@ -29,12 +29,25 @@ pub(crate) async fn check(guests: &Guests) -> Result<Vec<Finding>, Error> {
             if job.mode == Mode::Sync && job.is_active() && status.problem.is_empty() {
                 status.problem = sync::start_obstacle(guests, job.id.vmid).await.unwrap_or_default();
             }
-            findings.extend(of_job(job, &status, guests.is_running(job.id.vmid), now));
+            let found = of_job(job, &status, guests.is_running(job.id.vmid), now);
+            if found.is_none() && job.mode == Mode::Sync && job.is_active() {
+                findings.extend(lacks_votes(guests, job, &status).await);
+            }
+            findings.extend(found);
         }
         own.extend((!status.source.is_empty()).then_some(status));
     }
     guests.metrics.replication.set(&own);
     Ok(findings)
+}
+
+/// The cluster may have shrunk since the job was accepted. The job goes on, because its replica still keeps the data.
+async fn lacks_votes(guests: &Guests, job: &Job, status: &ReplicationJob) -> Option<Finding> {
+    let obstacle = sync::vote_obstacle(guests, [&status.source, &status.target]).await?;
+    let ((cause, remedy), id) = (obstacle.split_once("; ")?, job.id);
+    let reason = format!("VM {} is replicated synchronously, but {cause}", id.vmid);
+    let (object, remedy) = (format!("guest:{}", id.vmid), format!("{remedy}, or run 'pvesr delete {id}'"));
+    Some(warning(Reason::GuestUnprotected, &status.source, &object, reason, &remedy))
 }
 
 fn time(time: &prost_types::Timestamp) -> String {

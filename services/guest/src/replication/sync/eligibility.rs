@@ -66,6 +66,31 @@ pub(crate) async fn start_obstacle(guests: &Guests, vmid: Vmid) -> Option<String
     }
 }
 
+/// Why a VM with copies on these nodes would not outlive the failure of one: continuing on the other copy takes a commit.
+pub(crate) async fn vote_obstacle(guests: &Guests, nodes: [&str; 2]) -> Option<String> {
+    let conf = quorate_pki::nodes::cluster_conf(&guests.store, &guests.root).await?;
+    // `two_node` is an obstacle of its own.
+    if conf.quorum.two_node {
+        return None;
+    }
+    let votes = conf.nodes.iter().map(|node| (node.name.as_str(), node.votes));
+    let node = indispensable(votes, conf.expected_votes(), nodes)?;
+    Some(format!(
+        "the cluster has no quorum without node '{node}', so the VM would halt when that node fails; add a node or a QDevice"
+    ))
+}
+
+/// The one of `nodes` without whose votes no majority of the `expected` ones remains.
+fn indispensable<'a>(
+    votes: impl IntoIterator<Item = (&'a str, u32)>,
+    expected: u32,
+    nodes: [&str; 2],
+) -> Option<&'a str> {
+    let is_needed =
+        |(name, own): &(&str, u32)| nodes.contains(name) && expected.saturating_sub(*own) <= expected / 2;
+    votes.into_iter().find(is_needed).map(|(name, _)| name)
+}
+
 /// Checks a job, from the config store alone. Returns what it does not protect.
 pub(crate) async fn check(
     guests: &Arc<Guests>,
@@ -146,4 +171,26 @@ async fn select(
         reasons.push(format!("{key}: {obstacle}"));
     }
     Ok(if reasons.is_empty() { Ok(disks) } else { Err(reasons.join("; ")) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_majority_must_remain_without_either_node_of_a_job() {
+        for (votes, device, expected) in [
+            (&[1, 1][..], 0, Some("hp1")),
+            (&[1, 1], 1, None),
+            (&[1, 1, 1], 0, None),
+            (&[1, 1, 0], 0, Some("hp1")),
+            (&[1, 2], 0, Some("hp2")),
+            (&[1, 2, 1], 0, Some("hp2")),
+            (&[1, 1, 2], 0, None),
+        ] {
+            let total = votes.iter().sum::<u32>() + device;
+            let nodes = ["hp1", "hp2", "hp3"].into_iter().zip(votes.iter().copied());
+            assert_eq!(indispensable(nodes, total, ["hp1", "hp2"]), expected, "{votes:?} and {device}");
+        }
+    }
 }

@@ -53,7 +53,7 @@ use tonic::{Code, Status};
 pub(crate) use self::{
     control::{WritePermit, allow_write, freeze, launch, migration_ended, receive, suspend, switchover},
     driver::{Drivers, exited, run, supervise},
-    eligibility::{check, check_start, start_obstacle},
+    eligibility::{check, check_start, start_obstacle, vote_obstacle},
     ops::{promote, verify},
     replica::leave,
     service::Service,
