@@ -44,7 +44,7 @@ pub(crate) struct Args {
     /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
-    /// Proceed even if guests of this node have disks on storage that the cluster still uses, or the cluster's HA guests need its vote
+    /// Proceed even if guests of this node have disks on storage that the cluster still uses, the cluster's HA guests need its vote, or replication jobs cannot be deleted for lack of quorum
     #[arg(long)]
     force: bool,
     /// Path of the config store backup [default: var/lib/quorate/before-separation-TIME.tar]

@@ -12,6 +12,7 @@
 pub(super) mod cleanup;
 pub(crate) mod ha;
 pub mod journal;
+mod replication;
 mod storages;
 
 use corosync_conf::ClusterConf;
@@ -35,8 +36,8 @@ use crate::{
 /// Separates this node from its cluster.
 ///
 /// # Errors
-/// FAILED_PRECONDITION with `NOT_IN_CLUSTER`, `JOIN_UNDER_WAY`, `HA_GUESTS`, `QUORUM_WOULD_BE_LOST`, `DISKS_SHARED` or `STORAGES_UNREADABLE`, before any
-/// change. After any other error the call must be repeated.
+/// FAILED_PRECONDITION with `NOT_IN_CLUSTER`, `JOIN_UNDER_WAY`, `HA_GUESTS`, `QUORUM_WOULD_BE_LOST`, `DISKS_SHARED`,
+/// `STORAGES_UNREADABLE` or `REPLICATION_UNSUPPORTED`, before any change. After any other error the call must be repeated.
 pub async fn separate(node: &LocalNode, request: &SeparateNodeRequest) -> Result<SeparateNodeResponse> {
     let what = "cannot separate this node";
     let _busy = node.begin(what).await?;
@@ -73,6 +74,8 @@ async fn plan_separation(
     }
     ha::check(node, &mut checks).await?;
     let mut warnings = storages::check(node, request.force, &mut checks).await?;
+    let leeway = (request.force, node.store.is_writable().await);
+    warnings.extend(replication::check(&node.store, node.name.as_str(), leeway, &mut checks).await?);
     let votes = node.daemons.quorum_status().await;
     if let (Ok(votes), false) = (&votes, request.force) {
         ha::check_quorum(node, votes, &mut checks).await?;

@@ -1,17 +1,17 @@
-//! The jobs and records of disk replication when a node is renamed, removed or updated.
+//! The jobs and records of disk replication when a node is renamed, removed, separated or updated.
 
 use std::collections::BTreeSet;
 
 use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::{
     guest::lease,
-    paths::{REPLICATION, REPLICATION_CFG},
+    paths::{REPLICATION, REPLICATION_CFG, guest_config},
     replication::{
-        self, Config, Job, Mode, scheduled,
+        self, Config, Job, JobId, Mode, scheduled,
         sync::{self, Cause},
     },
 };
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use crate::error::Result;
 
@@ -49,6 +49,18 @@ async fn records(store: &ConfigStore) -> Result<Vec<Stored>> {
 async fn config(store: &ConfigStore) -> Result<Option<(Config, u64)>> {
     let file = store.get(REPLICATION_CFG).await?;
     Ok(file.and_then(|file| Some((Config::parse(&file.content).ok()?, file.version))))
+}
+
+/// The jobs of a node's guests, even invalid ones.
+pub(crate) async fn jobs_from(store: &ConfigStore, node: &str) -> Result<Vec<JobId>> {
+    let definitions = config(store).await?.map(|(config, _)| config.definitions()).unwrap_or_default();
+    let mut found = Vec::new();
+    for id in definitions.into_iter().filter_map(|definition| definition.id) {
+        for kind in GuestKind::ALL {
+            found.extend(store.get(&guest_config(node, kind, id.vmid)).await?.map(|_| id));
+        }
+    }
+    Ok(found)
 }
 
 /// The writes that give a node its new name. Empty once all have committed.

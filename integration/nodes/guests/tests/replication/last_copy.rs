@@ -43,6 +43,9 @@ async fn a_change_of_a_stopped_vms_disk_reaches_the_replica_and_one_of_the_repli
         assert!(copy[OFFSET..].starts_with(b"repaired"));
     }
     done(primary, &["stop", vmid]).await;
+
+    let separated = run(primary, "pvecm", &["separate", "--dry-run", "--force"]).await;
+    assert!(!separated.ok && separated.err.contains("pvesr delete 102-0"), "{separated:?}");
 }
 
 /// A rebuilt cluster has the job from its backup, but neither the record nor the stamps.

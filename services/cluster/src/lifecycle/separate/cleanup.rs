@@ -9,7 +9,7 @@ use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::{
     floating_address,
     guest::lease,
-    paths::{GuestPath, TOKEN_CFG},
+    paths::{GuestPath, REPLICATION_CFG, TOKEN_CFG},
     ssh_keys::{self, KEY_FILES},
 };
 use quorate_pki::{
@@ -29,9 +29,11 @@ const HIGH_AVAILABILITY: &str = "ha";
 /// Secrets that the old cluster knows and a new one would use: the ring key, the QDevice credentials and join tokens.
 const SECRETS: [&str; 4] = [RING_KEY_PATH, DEVICE_CREDENTIALS_PATH, "priv/qdevice.key", "priv/quorate"];
 /// Other cluster-wide files. All nodes know Proxmox VE's ticket keys; it regenerates them.
-const SHARED: [&str; 16] = [
+const SHARED: [&str; 17] = [
     // The secrets of API tokens stay valid in the old cluster.
     TOKEN_CFG,
+    // A job without its record and its target would keep its guest from starting.
+    REPLICATION_CFG,
     floating_address::PATH,
     "floating-acme-order.json",
     "floating-ssl.pem",
@@ -206,7 +208,7 @@ fn described(entries: &[Entry], gone: &[&str], own: &str) -> Vec<String> {
         files.filter(|entry| gone.contains(&entry.path.as_str()) && !is_others(&entry.path, own)).count();
     if rest > 0 {
         steps.push(format!(
-            "{rest} other cluster file(s) are deleted: keys, certificates, join tokens, secrets of API tokens, leases, locks, HA"
+            "{rest} other cluster file(s) are deleted: keys, certificates, join tokens, secrets of API tokens, leases, locks, HA, replication jobs"
         ));
     }
     steps
@@ -228,6 +230,7 @@ mod tests {
     #[test]
     fn what_is_the_clusters_goes_and_what_is_the_nodes_stays() {
         let goes = [
+            "replication.cfg",
             "priv/token.cfg",
             "priv/removed/n9-4/removed.json",
             "priv/removed/n9-4",
