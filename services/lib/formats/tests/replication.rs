@@ -197,6 +197,23 @@ fn a_guest_is_recovered_only_on_a_complete_replica_of_its_present_volumes() {
 }
 
 #[test]
+fn after_a_shutdown_only_a_run_that_began_later_lets_ha_use_the_replica() {
+    let stored = include_str!("data/replication-scheduled-v1-shutdown.json").trim_end();
+    let mut record = Record::parse("100.json", stored.as_bytes()).unwrap();
+    assert_eq!((record.jobs[&0].shutdown_time, &*record.print()), (Some(2000), stored));
+    let jobs = config("100-0;target hp2").jobs();
+    let mut recover_after = |change: &dyn Fn(&mut JobState)| {
+        change(record.jobs.get_mut(&0).unwrap());
+        record.recover("hp1", &select(DISK), &jobs, "hp2", CLUSTER).map(|recovery| recovery.time)
+    };
+    let waits = Err(Rejection::LastRunMissing { node: "hp2".into() });
+    assert_eq!(recover_after(&|state| state.fail(2001, 30, "offline")), waits);
+    assert_eq!(recover_after(&|state| state.succeed(replica("100-0", 1990), 10_500)), waits);
+    assert_eq!(recover_after(&|state| state.succeed(replica("100-0", 2000), 5)), waits);
+    assert_eq!(recover_after(&|state| state.succeed(replica("100-0", 2001), 5)), Ok(2001));
+}
+
+#[test]
 fn a_migration_reverses_the_job_to_its_target_and_keeps_the_other_replicas() {
     let moved = record().migrated("hp2", Some(replica("100-0", 2000)));
     assert_eq!((&*moved.source, &*moved.jobs[&0].target), ("hp2", "hp1"));

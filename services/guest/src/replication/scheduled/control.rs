@@ -106,14 +106,21 @@ pub(crate) async fn run_now(guests: &Guests, id: JobId, wait: bool) -> Result<()
     })
 }
 
-/// Replicates the last writes of the guests that were shut down with the host: HA would restart them without those.
+/// Replicates the last writes of the guests that were shut down with the host. Until that has succeeded, the record keeps HA from
+/// restarting them without those.
 pub(crate) async fn leave(guests: &Guests) {
     let statuses = guests.scheduled_replication.jobs.lock().keys().copied().collect::<Vec<JobId>>();
     let last_run = |id: JobId| async move {
         let run = async {
             let record = record::read_or_new(guests, id.vmid, Read::Local).await?.value;
-            let has_replica = record.jobs.get(&id.number).is_some_and(|state| state.replica.is_some());
-            if has_replica { run_now(guests, id, true).await } else { Ok(()) }
+            let Some(state) = record.jobs.get(&id.number).filter(|state| state.replica.is_some()) else {
+                return Ok(());
+            };
+            let time = quorate_daemon::clock::now();
+            record::update_job(guests, (id, &state.target), |state| state.shutdown_time = Some(time)).await?;
+            // A snapshot of the same second would count as an earlier one.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            run_now(guests, id, true).await
         };
         let cause = match tokio::time::timeout(LEAVE_WAIT, run).await {
             Ok(Ok(())) => return,

@@ -106,6 +106,14 @@ pub enum Rejection {
         /// The job's target.
         node: String,
     },
+    /// The guest's host has shut down in order, so its newest writes are intact there.
+    #[error(
+        "the replica on node '{node}' lacks the last writes before the shutdown of the guest's node; start that node, or run 'pvesr promote'"
+    )]
+    LastRunMissing {
+        /// The job's target.
+        node: String,
+    },
     /// The guest's config was moved without the record.
     #[error("the replica is a copy of the disks on node '{recorded}', but the guest is on node '{owner}'")]
     OtherOwner {

@@ -50,6 +50,9 @@ pub struct JobState {
     pub failures: u32,
     /// Why the last run failed; empty if it did not.
     pub error: String,
+    /// When the guest's host began its last run before a shutdown. HA does not use the replica until a later run is complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_time: Option<u64>,
 }
 
 /// A snapshot of a guest's volumes that a target has completely.
@@ -90,7 +93,16 @@ impl JobState {
     /// Records a complete run.
     pub fn succeed(&mut self, replica: Replica, duration_ms: u64) {
         let last_attempt = Some(replica.time);
-        *self = Self { replica: Some(replica), last_attempt, duration_ms, ..Self::new(&self.target) };
+        // A run that was under way at the shutdown may have taken its snapshot before the guest's last write.
+        let run = replica.time..=replica.time.saturating_add(duration_ms / 1000 + 1);
+        let shutdown_time = self.shutdown_time.filter(|time| run.contains(time));
+        *self = Self {
+            replica: Some(replica),
+            last_attempt,
+            duration_ms,
+            shutdown_time,
+            ..Self::new(&self.target)
+        };
     }
 
     /// Records a failed run. The last replica stays valid.
@@ -145,12 +157,15 @@ impl Record {
             return Err(Rejection::OtherOwner { owner: owner.to_owned(), recorded: self.source.clone() });
         }
         let found = self.jobs.iter().find(|(_, state)| state.target == target);
-        let Some((number, JobState { replica: Some(replica), .. })) = found else {
+        let Some((number, JobState { replica: Some(replica), shutdown_time, .. })) = found else {
             return Err(Rejection::NoReplica { node: target.to_owned() });
         };
         if !jobs.iter().any(|job| job.id.number == *number && job.mode == Mode::Scheduled && job.is_active())
         {
             return Err(Rejection::Inactive { node: target.to_owned() });
+        }
+        if shutdown_time.is_some() {
+            return Err(Rejection::LastRunMissing { node: target.to_owned() });
         }
         selection.check_within(&replica.volumes)?;
         Ok(Recovery { record: self.taken_over(target), time: replica.time })

@@ -20,7 +20,8 @@ pub fn retry_delay(failures: u32) -> u64 {
 
 /// When a job is due; `None` if never. `next_event` returns the schedule's first time after the given one.
 ///
-/// A job runs at once if it never has, or if its replica lacks a volume that the guest needs. Missed times yield one run.
+/// A job runs at once if it never has, or if its replica lacks a volume that the guest needs or the writes before a shutdown.
+/// Missed times yield one run.
 #[must_use]
 pub fn due(
     state: &JobState,
@@ -39,7 +40,7 @@ pub fn due(
         return Some(next_event(ended).map_or(retry, |event| event.min(retry)));
     }
     let is_complete = state.replica.as_ref().is_some_and(|replica| required.is_subset(&replica.volumes));
-    if is_complete { next_event(last) } else { Some(last) }
+    if is_complete && state.shutdown_time.is_none() { next_event(last) } else { Some(last) }
 }
 
 /// The jobs to start now, from each job's due time and the guests that are `busy`: the longest waiting first, one per guest.
