@@ -22,7 +22,7 @@ use crate::{error::Error, registry::Guests};
 /// The type of the storages that can send snapshots.
 const KIND: &str = "zfspool";
 /// More written bytes than this are never just the bookkeeping of ZFS.
-const BOOKKEEPING_MAX: u64 = 1 << 20;
+pub(super) const BOOKKEEPING_MAX: u64 = 1 << 20;
 
 pub(super) fn is_zfs(storages: &StorageConfig, name: &str) -> bool {
     storages.get(name).is_some_and(|entry| entry.kind == KIND && !entry.is_shared())

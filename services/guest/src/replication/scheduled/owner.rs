@@ -4,12 +4,14 @@ use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{VmConfig, VolumeId, references},
+    paths,
     replication::scheduled::Replica,
 };
+use quorate_proto::guest::v1::replica_purpose::Purpose;
 use quorate_types::{Reason, Vmid};
-use replication_core::scheduled::receiver;
+use replication_core::scheduled::{Volume, receiver};
 
-use super::{busy, datasets, record, takeover};
+use super::{busy, datasets, record, scheduler, takeover, target::Target};
 use crate::{
     error::Error,
     registry::Guests,
@@ -31,7 +33,60 @@ pub(crate) async fn before_start(guests: &Guests, vmid: Vmid) -> Result<(), Erro
     if record.is_some_and(|record| record.source != guests.node || record.rollback.is_some()) {
         complete_takeover(guests, vmid).await?;
     }
+    check_newest(guests, vmid).await?;
     takeover::note_newest(guests, vmid).await;
+    Ok(())
+}
+
+/// Fails if a job has run before, neither its record nor this node knows of that, and its target may have the newer copy. After a
+/// restore of the config store, the guest may have run there last.
+async fn check_newest(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    let mut jobs = match store::jobs(guests, Read::Local).await {
+        Err(Error::Replication { .. }) => return Ok(()),
+        file => scheduler::jobs_of(&file?.value, vmid),
+    };
+    jobs.retain(|job| job.removal.is_none());
+    if jobs.is_empty() || guests.is_running(vmid) || takeover::is_noted(guests, vmid).await? {
+        return Ok(());
+    }
+    let record = record::read_or_new(guests, vmid, Read::Local).await?.value;
+    for job in &jobs {
+        let (id, state) = (job.id, record.jobs.get(&job.id.number));
+        let is_known =
+            state.is_some_and(|it| it.last_attempt.is_some() || it.replica.is_some() || it.is_diverged);
+        let Some(node) = job.target_from(&guests.node).filter(|_| !is_known) else { continue };
+        let storages = datasets::zfs_storages(guests, vmid).await?;
+        let ours = datasets::list(guests, vmid, &storages).await?;
+        if ours.iter().all(|volume| volume.times(id).next().is_none()) {
+            continue;
+        }
+        let mut theirs = Target::new(vmid, node, Purpose::Job(id.number)).list(guests, storages).await;
+        // A run keeps even so few writes, if they are data.
+        for copy in theirs.iter_mut().flatten().filter(|copy| copy.written_bytes <= datasets::BOOKKEEPING_MAX)
+        {
+            copy.written_bytes = 0;
+        }
+        let is_ahead = |copy: &Volume| ours.iter().any(|own| own.id == copy.id && copy.is_ahead_of(own, id));
+        let finding = match theirs {
+            Ok(theirs) if !theirs.iter().any(is_ahead) => continue,
+            Ok(_) => {
+                let kind = guests.load_config(vmid).await?.kind;
+                let [from, to] =
+                    [guests.node.as_str(), node].map(|node| paths::guest_config(node, kind, vmid));
+                format!(
+                    "has newer data than this node; to use that, run 'pvesr delete {id} --force' and 'pvecm cfg mv {from} {to}'"
+                )
+            }
+            Err(error) => {
+                format!("may have newer data, but cannot be asked ({}); retry when it can", chain(&error))
+            }
+        };
+        let cause = format!(
+            "job {id} has no record of its runs, and node '{node}' {finding}; to use the volumes on this node, run only \
+             'pvesr delete {id} --force'"
+        );
+        return Err(rejected(vmid, Reason::ReplicationRecordInvalid, cause));
+    }
     Ok(())
 }
 

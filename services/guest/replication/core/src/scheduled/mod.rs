@@ -82,6 +82,13 @@ impl Volume {
     pub fn times(&self, job: JobId) -> impl Iterator<Item = u64> {
         self.snapshots.iter().filter_map(move |snapshot| snapshot.time(job))
     }
+
+    /// Whether this copy of a job has data that `other` lacks: a later run, or writes of a guest that has run on it.
+    #[must_use]
+    pub fn is_ahead_of(&self, other: &Self, job: JobId) -> bool {
+        let newest = self.times(job).max();
+        newest.is_some() && (self.written_bytes > 0 || newest > other.times(job).max())
+    }
 }
 
 impl Snapshot {
@@ -95,5 +102,32 @@ impl Snapshot {
     #[must_use]
     pub fn is_temporary(&self) -> bool {
         self.name.starts_with("__") && self.name != "__base__"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_ahead_with_a_later_run_or_with_writes_of_its_own() {
+        let job: JobId = "100-0".parse().unwrap();
+        let copy = |time: Option<u64>, written_bytes| {
+            let snapshot = time.map(|time| Snapshot { name: job.snapshot(time), ..Snapshot::default() });
+            Volume { written_bytes, snapshots: Vec::from_iter(snapshot), ..Volume::default() }
+        };
+        for (time, written_bytes, is_ahead) in [
+            (Some(49), 0, false),
+            (Some(50), 0, false),
+            (Some(51), 0, true),
+            (Some(49), 512, true),
+            (None, 512, false),
+        ] {
+            assert_eq!(
+                copy(time, written_bytes).is_ahead_of(&copy(Some(50), 512), job),
+                is_ahead,
+                "{time:?}"
+            );
+        }
     }
 }
