@@ -1,13 +1,17 @@
 //! `InspectReplica`: what the guest's node may ask of the other node before it relies on a copy.
 
-use quorate_daemon::telemetry::chain;
-use quorate_formats::guest::VmConfig;
+use quorate_daemon::{clock::now, telemetry::chain};
+use quorate_formats::{
+    guest::VmConfig,
+    ha::status::{self, AgentStatus, Mode},
+};
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Reason, Vmid};
 
 use super::{driver::Driver, local, replica, volumes::snapshots, witness};
 use crate::{
     error::Error,
+    ha,
     ops::power::{hookscript, vm::check_restart},
     registry::{Guests, parse_config},
     replication::{
@@ -15,6 +19,9 @@ use crate::{
         store::{self, Read},
     },
 };
+
+/// The seconds after which an HA agent counts as gone. An idle one writes its status every ten.
+const AGENT_SILENCE_MAX: u64 = 25;
 
 /// Describes this node's copy.
 pub(super) async fn inspect(
@@ -94,8 +101,48 @@ async fn check_start(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(
         return Err(rejected(vmid, Reason::ReplicationBusy, "the host is shutting down"));
     }
     guests.hold.check_start(vmid)?;
+    if ha::state_of(guests, vmid).await?.is_managed {
+        check_ha_starts(guests, vmid).await?;
+    }
     if let Some(script) = config.get(hookscript::KEY) {
         hookscript::script_path(guests, script).await.map_err(Error::setting(vmid))?;
     }
     Box::pin(check_restart(guests, vmid, config)).await
+}
+
+/// Fails unless this node's HA agent executes starts. Nothing else starts a managed guest.
+async fn check_ha_starts(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    ha::check_ha_armed(guests, vmid).await?;
+    let file = guests.store.get(&status::agent_path(&guests.node)).await?;
+    let agent = file.and_then(|file| status::parse::<AgentStatus>(&file.text()));
+    if agent
+        .is_some_and(|it| it.mode == Mode::Active && now().saturating_sub(it.timestamp) < AGENT_SILENCE_MAX)
+    {
+        return Ok(());
+    }
+    Err(rejected(vmid, Reason::HaNoLease, "had is not active there; see 'ha-manager status'"))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_formats::ha::disarm;
+
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn an_ha_guest_needs_an_armed_and_active_agent() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp2", &configd);
+        let starts = async |mode, timestamp| {
+            let agent = AgentStatus { mode, timestamp, ..AgentStatus::default() };
+            configd.put(&status::agent_path("hp2"), status::print(&agent));
+            check_ha_starts(&guests, Vmid::try_from(100).unwrap()).await.is_ok()
+        };
+        assert!(starts(Mode::Active, now()).await);
+        assert!(!starts(Mode::Restart, now()).await);
+        assert!(!starts(Mode::Active, now() - AGENT_SILENCE_MAX).await);
+        configd.put(disarm::PATH, "");
+        assert!(!starts(Mode::Active, now()).await);
+    }
 }
