@@ -35,7 +35,7 @@ pub enum Mismatch {
     Offline,
     /// A volume of the stamp is absent. It may return unchanged, as when its file system is mounted late.
     #[error(
-        "a volume is missing; mount its storage, or restore the guest from a backup if the volume is lost"
+        "a volume is missing; mount its storage; if the volume is lost, delete the replication job with --keep, then restore the guest from a backup"
     )]
     Missing,
     /// There is no stamp, so the volumes may or may not be that copy.
