@@ -90,17 +90,13 @@ async fn ha_recovers_a_guest_whose_node_does_not_return_after_a_power_failure(la
         node.start().await.expect("it boots");
     }
     lab.settled(&[replica, third]).await;
-    wait::until("the replica's node has examined its copy", async || {
-        let log = replica.root().as_path().join("var/log/quorate/guestd.log");
-        fs::read_to_string(log)
-            .is_ok_and(|log| log.contains("a volume is missing"))
-            .then_some(())
-            .ok_or("not yet")
+    service_shows(third, "it waits for its volume", |it| {
+        it["node"] == replica.name() && it.to_string().contains("a volume is missing")
     })
     .await;
     fs::rename(&unmounted, &mounted).expect("our directory");
     service_shows(third, "it runs on its replica", |it| {
-        it["node"] == replica.name() && it["state"] == "started"
+        it["node"] == replica.name() && it["state"] == "started" && !it.to_string().contains("is missing")
     })
     .await;
     fixture::writes(replica, vmid).await;

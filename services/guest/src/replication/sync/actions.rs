@@ -11,7 +11,7 @@ use quorate_client::{Priority, Transaction};
 use quorate_daemon::{client::deadline, clock::now, telemetry::chain};
 use quorate_formats::{guest::start_timeout, paths, replication::Mode};
 use quorate_proto::guest::v1::{StartRequest, guest_service_client::GuestServiceClient};
-use quorate_types::{GuestKind, Reason, Vmid};
+use quorate_types::{GuestKind, Vmid};
 use replication_core::{
     Cause, Mismatch, Record, Stamp, State,
     primary::{Action, Intent, Outcome, Timings},
@@ -29,7 +29,7 @@ use super::{
 use crate::{
     error::Error,
     registry::{Guests, config::check_lock, lease},
-    replication::{peer, rejected, store},
+    replication::{peer, store},
 };
 
 /// How long a killed QEMU may take to exit.
@@ -203,8 +203,7 @@ async fn check_other_copy(step: &Step<'_>, next: &Record) -> Result<(), Error> {
     }
     let mismatch = local::mismatch(guests, vmid, &step.stored()?.value).await?.unwrap_or(Mismatch::Missing);
     let error = replication_core::Error::InvalidCopy { node: guests.node.clone(), mismatch };
-    let cause = format!("node '{target}' does not confirm that it has a valid copy, and {error}");
-    Err(rejected(vmid, Reason::ReplicaCopyInvalid, cause))
+    Err(super::refused(vmid, &error))
 }
 
 async fn start_elsewhere(guests: Arc<Guests>, vm: Arc<Vm>, node: String, limit: Duration) {

@@ -47,7 +47,7 @@ use quorate_proto::guest::v1::{
     InspectReplicaRequest, InspectReplicaResponse, sync_replica_service_client::SyncReplicaServiceClient,
 };
 use quorate_types::{Reason, Vmid};
-use replication_core::Record;
+use replication_core::{Mismatch, Record};
 use tonic::{Code, Status};
 
 pub(crate) use self::{
@@ -136,6 +136,8 @@ fn refused(vmid: Vmid, error: &replication_core::Error) -> Error {
             Reason::ReplicationRoleMismatch
         }
         Core::Diverged { .. } => Reason::ReplicaDiverged,
+        // The volumes may yet appear, and HA repeats a start for this reason.
+        Core::InvalidCopy { mismatch: Mismatch::Offline | Mismatch::Missing, .. } => Reason::StorageUnusable,
         Core::InvalidCopy { .. } => Reason::ReplicaCopyInvalid,
         Core::VmAlive { .. } => Reason::ReplicationBusy,
         Core::ExportEnded => Reason::ReplicationFailed,
