@@ -110,6 +110,8 @@ pub(crate) async fn create(
         format!("it is {}", record.state)
     } else if !is_settled {
         "the VM has unfinished writes".to_owned()
+    } else if vm.is_none() && !are_unchanged(guests, vmid, &record).await {
+        "nothing proves that both copies are unchanged since the VM has stopped".to_owned()
     } else {
         let created = async {
             if let Some(vm) = vm {
@@ -127,6 +129,12 @@ pub(crate) async fn create(
         format!("guest {vmid}: the replica on node '{}' lacks snapshot '{name}': {cause}", record.replica);
     guests.cluster_log(Priority::Warning, message).await;
     Ok(())
+}
+
+/// Whether no other program can have written to either copy of a stopped VM.
+async fn are_unchanged(guests: &Guests, vmid: Vmid, record: &Record) -> bool {
+    sync::witness::is_unchanged(guests, vmid).await
+        && super::migration::inspect(guests, vmid, record).await.is_ok_and(|found| found.is_some())
 }
 
 /// Whether a request of the paused VM waits for its retry.
