@@ -110,7 +110,7 @@ impl Capacity {
     }
 }
 
-/// The fast timer of a cluster that `pvecm create` has made. Source: docs/internals/feature-levels.md.
+/// The fast timer of a cluster that `pvecm create` has made. Source: services/membership/core/README.md.
 fn token_retransmit_ms(nodes: u32) -> f64 {
     let token = 1000.0 + 125.0 * f64::from(nodes.saturating_sub(2));
     let tries = 5.2 + f64::from((nodes / 2).max(1).ilog2());

@@ -304,7 +304,7 @@ tests:
           - exp_labels: {severity: warning, cluster: lab, node: hp1}
             exp_annotations:
               summary: "A migration from hp1 has made no progress for 4m 0s"
-              description: "`qm migrations` lists it; the log of migrationd shows what it is waiting for. See docs/reference/migration.md."
+              description: "`qm migrations` lists it; the log of migrationd shows what it is waiting for. See docs/guide/migration.md."
       - eval_time: 4m
         alertname: QuorateGuestDied
         exp_alerts:
@@ -466,7 +466,7 @@ tests:
           - exp_labels: {severity: warning, cluster: lab, failed_node: hp1}
             exp_annotations:
               summary: "If hp1 fails, 2 HA guest(s) fit on no other node"
-              description: "`pvecm capacity` lists them with the cause. See docs/reference/placement.md."
+              description: "`pvecm capacity` lists them with the cause. See docs/guide/capacity.md."
 
   - name: a node that runs out of everything, beside one that does not
     interval: 1m

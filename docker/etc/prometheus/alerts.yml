@@ -174,7 +174,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A migration from {{ $labels.node }} has made no progress for {{ $value | humanizeDuration }}"
-          description: "`qm migrations` lists it; the log of migrationd shows what it is waiting for. See docs/reference/migration.md."
+          description: "`qm migrations` lists it; the log of migrationd shows what it is waiting for. See docs/guide/migration.md."
 
       - alert: QuorateGuestDied
         expr: increase(guest_failures_total[10m]) > 0
@@ -270,7 +270,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "If {{ $labels.failed_node }} fails, {{ $value }} HA guest(s) fit on no other node"
-          description: "`pvecm capacity` lists them with the cause. See docs/reference/placement.md."
+          description: "`pvecm capacity` lists them with the cause. See docs/guide/capacity.md."
 
   - name: usage
     rules:

@@ -141,7 +141,7 @@ mod tests {
             faults("doc docs/reference/glossary.md#glossary \"not said there\"")[0].contains("does not say")
         );
         assert!(faults("doc docs/reference/glossary.md#nowhere \"a\"")[0].contains("no such heading"));
-        assert!(faults("run docs/internals/testing.md \"cargo\"")[0].contains("only the commands"));
+        assert!(faults("run CONTRIBUTING.md \"cargo\"")[0].contains("only the commands"));
         let script = "integration/packaging/systemd/inside.sh";
         assert_eq!(faults(&format!("step {script} \"systemctl restart corosync\"")), [""; 0]);
         assert!(faults(&format!("step {script} \"set -eu\""))[0].contains("no such step"));

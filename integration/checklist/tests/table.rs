@@ -53,13 +53,15 @@ fn every_link_resolves() {
 }
 
 #[test]
-fn the_index_lists_every_page_of_the_guide_and_the_reference() {
+fn the_index_and_the_summary_list_every_page_of_the_guide_and_the_reference() {
     let docs = style_tests::top().join("docs");
-    let index = fs::read_to_string(docs.join("README.md")).unwrap();
-    for part in ["guide", "reference"] {
-        for entry in fs::read_dir(docs.join(part)).unwrap() {
-            let link = format!("({part}/{})", entry.unwrap().file_name().to_string_lossy());
-            assert!(index.contains(&link), "docs/README.md has no link {link}");
+    for name in ["README.md", "SUMMARY.md"] {
+        let index = fs::read_to_string(docs.join(name)).unwrap();
+        for part in ["guide", "reference"] {
+            for entry in fs::read_dir(docs.join(part)).unwrap() {
+                let link = format!("({part}/{})", entry.unwrap().file_name().to_string_lossy());
+                assert!(index.contains(&link), "docs/{name} has no link {link}");
+            }
         }
     }
 }

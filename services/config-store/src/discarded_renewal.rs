@@ -1,7 +1,7 @@
 //! Publishes this node's last HA renewal that a merge discards, because its guards may still follow it.
 //!
 //! The other nodes read it from their own status stores, so they need no daemon of this node to avoid a second instance.
-//! See `docs/internals/ha.md`, "A discarded extension".
+//! See `services/ha/core/README.md`, "A discarded extension".
 
 use std::{
     fs, io,

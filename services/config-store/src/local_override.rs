@@ -1,7 +1,7 @@
 //! Detects a ring that is quorate only because of an edit of a member's local corosync.conf.
 //!
 //! The replica records that as an override before its first write: the file is stored only seconds later, or never. See
-//! `docs/internals/replication.md`, "Two histories".
+//! `services/config-store/core/README.md`, "Two histories".
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! Gray failures: a minority is slow, lossy or unsteady for a whole run, while the majority is healthy and busy.
 //!
 //! These runs check P12 with [`StallChecker`](crate::checker::StallChecker), beside all other checkers. Clusters have the
-//! timers of `pvecm create`. `docs/internals/correctness.md`, "A sick minority", explains the bounds.
+//! timers of `pvecm create`. `integration/model/simulator/README.md`, "A sick minority", explains the bounds.
 
 use std::time::Duration;
 

@@ -19,7 +19,7 @@
 //! --seed 42 --verbose` prints all of it, a line per event: seconds, node, what happened. From there, write the
 //! story as a test with [`scenario::Scenario`], then fix the core.
 //!
-//! `docs/internals/correctness.md` lists the properties and scenarios.
+//! `integration/model/simulator/README.md` lists the properties and scenarios.
 //!
 //! # Map
 //!

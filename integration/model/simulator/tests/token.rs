@@ -1,5 +1,5 @@
 //! The token and the commit token: what other implementations of Totem got wrong (scenarios 33 to 41 in
-//! `docs/internals/correctness.md`), with the token as it was seen on the wire.
+//! `integration/model/simulator/README.md`), with the token as it was seen on the wire.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -75,7 +75,7 @@ async fn a_minority_is_read_only_and_equal_again_when_it_is_healed() {
 
 /// A minority that was overruled with `expected 1` writes, and so does the majority. The later epoch wins,
 /// which may be either side's (in pmxcfs: the higher version); what the other side wrote is kept and
-/// reported. `docs/internals/replication.md`, "After an override".
+/// reported. `services/config-store/core/README.md`, "Two histories".
 #[tokio::test(flavor = "multi_thread")]
 async fn after_an_override_what_one_side_wrote_is_replaced_kept_and_reported() {
     if !mount::possible() || !networks::possible() {

@@ -151,7 +151,7 @@ pub(crate) fn corosync_conf(nodes: u32, setup: Setup) -> String {
         format!("  node {{\n    name: node{id}\n    nodeid: {id}\n    quorum_votes: 1\n{addresses}  }}\n")
     };
     let list: String = (1..=nodes).map(node).collect();
-    // corosync's nodes do not spread their joins by themselves: docs/internals/scale.md.
+    // corosync's nodes do not spread their joins by themselves: services/membership/README.md.
     let spread = if nodes > JOINS_AT_ONCE_MAX { "  send_join: 80\n" } else { "" };
     format!(
         "totem {{

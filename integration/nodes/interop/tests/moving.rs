@@ -1,4 +1,4 @@
-//! A cluster of corosync's is moved over one node at a time, as `docs/reference/corosync-interop.md` tells.
+//! A cluster of corosync's is moved over one node at a time, as `docs/guide/from-proxmox.md` tells.
 
 use std::{fs, thread};
 

@@ -1,5 +1,5 @@
 //! Rings of thirty-two nodes, and how well a loss is noticed. The mixed one and the measurements are too much for every run:
-//! `docs/internals/scale.md` has the commands and what was measured.
+//! `services/membership/README.md` has the commands and what was measured.
 
 use std::{
     sync::{Arc, Weak},

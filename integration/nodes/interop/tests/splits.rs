@@ -1,5 +1,5 @@
 //! An experiment: how often a ring over knet is formed anew when a tenth of the packets is lost and the pings are the
-//! default ones, with corosync alone, both kinds, and ours alone. `docs/internals/testing.md` has the command.
+//! default ones, with corosync alone, both kinds, and ours alone. `integration/testing.md` has the command.
 
 use std::{env, time::Duration};
 

@@ -3,7 +3,7 @@
 //! Two histories part where the nodes of one left the other, so the anchors locate a fork of any age. The table itself cannot keep
 //! these entries: releases up to 0.2.0 limit its length, and rely on it having no gaps.
 //!
-//! See `docs/internals/replication.md`, "Two histories".
+//! See `services/config-store/core/README.md`, "Two histories".
 
 use std::collections::BTreeSet;
 

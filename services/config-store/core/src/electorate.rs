@@ -5,7 +5,7 @@
 //!
 //! Sources: Jajodia and Mutchler, "Dynamic voting algorithms for maintaining the consistency of a replicated database",
 //! 1990; for promises with an unknown outcome, Yeger Lotem, Keidar and Dolev, "Dynamic voting for consistent primary
-//! components", 1997. `docs/internals/replication.md`, "When the rule for quorum changes".
+//! components", 1997. `services/config-store/core/README.md`, "When the rule for quorum changes".
 
 use std::collections::{BTreeMap, BTreeSet};
 

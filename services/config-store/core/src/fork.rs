@@ -1,6 +1,6 @@
 //! Chooses among histories that have forked, as after an override or a split under `two_node`.
 //!
-//! See `docs/internals/replication.md`, "Two histories".
+//! See `services/config-store/core/README.md`, "Two histories".
 
 use std::{cmp::Reverse, collections::BTreeMap, iter};
 

@@ -1,6 +1,6 @@
 //! Protocol levels, the features that they unlock, and how a replica announces its level.
 //!
-//! See `docs/internals/feature-levels.md`, "Config store levels".
+//! See `services/membership/core/README.md`, "Config store levels".
 
 use std::fmt;
 

@@ -1,6 +1,6 @@
 //! The facts about a history that rank it against another one after a fork (`fork.rs`), and their encodings.
 //!
-//! See `docs/internals/replication.md`, "Two histories".
+//! See `services/config-store/core/README.md`, "Two histories".
 
 use std::collections::BTreeSet;
 

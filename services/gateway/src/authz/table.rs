@@ -78,7 +78,7 @@ fn access() -> Services {
                     open(Read, "for the settings, `Realm.Allocate` or `Sys.Audit` on the realm")
                 }),
                 each("CreateRealm UpdateRealm DeleteRealm SyncRealm", || {
-                    open(Manage, "[depends on the realm](realms.md#who-may-manage-a-realm)")
+                    open(Manage, "[depends on the realm](../guide/users.md#who-may-manage-a-realm)")
                 }),
             ],
         ),

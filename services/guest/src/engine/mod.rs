@@ -1,4 +1,4 @@
-//! The I/O of the operation engine; `engine_core` decides. See `docs/internals/operations.md`.
+//! The I/O of the operation engine; `engine_core` decides. See `services/guest/engine/core/README.md`.
 //!
 //! An operation is a future that is given to [`run`]. It changes its guest's configuration only through this module, which writes
 //! the record in the same transaction, and has no cleanup of its own.

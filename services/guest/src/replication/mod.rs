@@ -1,4 +1,4 @@
-//! Disk replication: copies of a guest's local volumes on another node. See `docs/internals/disk-replication.md`.
+//! Disk replication: copies of a guest's local volumes on another node. See `services/guest/replication/core/README.md`.
 //!
 //! | path | holds |
 //! |---|---|

@@ -2,7 +2,7 @@
 //!
 //! A state file is a JSON object. Its key `format_version` holds the version; a file without that key has version 1. Readers
 //! ignore unknown fields, so adding an optional field needs no new version. A file with a higher version than the reader supports
-//! is [`Newer`]: it is intact, and the caller must not replace, delete or ignore it. `docs/reference/formats.md` lists the files.
+//! is [`Newer`]: it is intact, and the caller must not replace, delete or ignore it. `services/lib/state/formats.md` lists the files.
 
 use std::{fmt::Display, fs, io, path::Path};
 

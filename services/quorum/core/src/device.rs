@@ -59,7 +59,7 @@ impl Status {
     /// The absent nodes without which this ring could not write even with the QDevice's vote; empty if the vote may help.
     ///
     /// `configured` are the votes of all nodes. `last_writers` are the nodes with which the local replica last wrote; an
-    /// empty set stands for all. Whenever rule 10 of `docs/internals/replication.md` lets a round proceed without a witness
+    /// empty set stands for all. Whenever rule 10 of `services/config-store/core/README.md` lets a round proceed without a witness
     /// or an override, this is empty on the member with the newest epoch, and on the others once that one has the vote.
     #[must_use]
     pub fn awaited_writers(

@@ -32,7 +32,7 @@ pub struct Status {
 }
 
 /// For who keeps state by a rule under which two quorums, one after the other, need have no node in common.
-/// `docs/internals/replication.md`, "When the rule for quorum changes".
+/// `services/config-store/core/README.md`, "When the rule for quorum changes".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChangingRule {
     /// The member that would decide a tie.

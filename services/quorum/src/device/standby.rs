@@ -1,7 +1,7 @@
 //! Keeps a node away from the QNetd server while its ring could not write with the vote.
 //!
 //! Such a node may have been removed. On the server, its old node list would block the members' vote. See
-//! `docs/reference/votes.md`, "Standby".
+//! `services/quorum/README.md`, "Standby".
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,6 +1,6 @@
 //! Measures how the ring's times grow with its nodes, prints them as a table, and draws them.
 //!
-//! `scale --svg docs/internals/scale.svg` measures 2 to 128 nodes, which takes some minutes in a release build.
+//! `scale --svg services/membership/scale.svg` measures 2 to 128 nodes, which takes some minutes in a release build.
 
 use std::{
     path::PathBuf,

@@ -1,7 +1,7 @@
 //! What must hold: one checker per property, fed with the observations of a run.
 //!
 //! Checkers never look into a core. Each has a test that feeds it a bad history and sees it caught.
-//! Numbers such as P2.4 are the properties in `docs/internals/correctness.md`.
+//! Numbers such as P2.4 are the properties in `integration/model/simulator/README.md`.
 //!
 //! | file | properties |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Checks the properties P13 to P19 and P22.3 of `docs/internals/correctness.md`, and records the steps that commits to the config store show.
+//! Checks the properties P13 to P19 and P22.3 of `integration/model/simulator/README.md`, and records the steps that commits to the config store show.
 //!
 //! The checks read only the modelled hosts and the committed files. None calls the placement engine or any other core.
 

@@ -1,4 +1,4 @@
-//! A model of guestd, migrationd and the guards: processes, guest leases, and the steps of `docs/internals/migration.md`.
+//! A model of guestd, migrationd and the guards: processes, guest leases, and the steps of `services/migration/core/README.md`.
 
 use std::{rc::Rc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Walks one column of the table in `docs/reference/storage-operations.md`: each operation works, or is rejected, as it says.
+//! Walks one column of the table in `docs/reference/storage.md`: each operation works, or is rejected, as it says.
 //!
 //! Between two rows, VM 100 runs on hp1 with one disk on the storage `s`, which holds nothing else.
 
@@ -8,7 +8,7 @@ use ceph_fixture::Ceph;
 
 use super::cluster::{Cluster, eventually};
 
-const PAGE: &str = include_str!("../../../../../docs/reference/storage-operations.md");
+const PAGE: &str = include_str!("../../../../../docs/reference/storage.md");
 /// The most that one copy of the counter's disk, which is nearly empty, may occupy on a thin storage.
 const THIN_BYTES_MAX: u64 = 16 << 20;
 /// Writes the container template `local:vztmpl/idle.tar`.

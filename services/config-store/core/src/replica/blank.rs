@@ -8,7 +8,7 @@
 //!
 //! A blank replica checks this itself before it adopts any state, so it needs its ring's quorum view to take part in a
 //! round.
-//! `docs/internals/replication.md`, "A disk that forgets".
+//! `services/config-store/core/README.md`, "A disk that forgets".
 
 use std::collections::{BTreeMap, BTreeSet};
 

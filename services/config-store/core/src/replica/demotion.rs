@@ -1,5 +1,5 @@
 //! Far-behind replicas whose transfer blocks every write give up their votes, if the others can then continue (`reduced.rs`).
-//! See `docs/internals/replication.md`, "Demotion".
+//! See `services/config-store/core/README.md`, "Demotion".
 //!
 //! For all rules, a demotion is the replica's departure from the group, and its promotion is its return. The only difference is
 //! that it still receives the group's messages, so that it can be a learner. When it leaves affects availability only.

@@ -1,4 +1,4 @@
-//! Negotiation of the protocol level. See `docs/internals/feature-levels.md`, "Config store levels".
+//! Negotiation of the protocol level. See `services/membership/core/README.md`, "Config store levels".
 //!
 //! Every `State` carries an [`Announcement`]. All participants of a round receive the same ones, so they compute the same level
 //! for the epoch that follows. Nothing is stored: the level falls again when an older node joins.

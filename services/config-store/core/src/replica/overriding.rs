@@ -1,7 +1,7 @@
 //! An *overriding group* wrote with expected votes that an override or `last_man_standing` has lowered. A returning node raises
 //! them again, but until its replica has the group's history, it knows no more than while it was away. So the group continues.
 //!
-//! See `docs/internals/replication.md`, "Members without a replica".
+//! See `services/config-store/core/README.md`, "Members without a replica".
 
 use std::collections::{BTreeMap, BTreeSet};
 

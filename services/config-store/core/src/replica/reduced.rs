@@ -1,7 +1,7 @@
 //! A group that lacks the votes to write, because members of its ring run no replica, continues as if those nodes were absent.
 //!
 //! This only admits a round. Rules 8 and 10 still decide whether it proceeds, all members of the group take part in it, and
-//! all store each write. See `docs/internals/replication.md`, "Members without a replica".
+//! all store each write. See `services/config-store/core/README.md`, "Members without a replica".
 
 use std::collections::{BTreeMap, BTreeSet};
 

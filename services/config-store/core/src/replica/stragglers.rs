@@ -1,4 +1,4 @@
-//! Rounds that do not wait for a slow or far-behind minority. See `docs/internals/replication.md`, "Slow members and learners".
+//! Rounds that do not wait for a slow or far-behind minority. See `services/config-store/core/README.md`, "Slow members and learners".
 //!
 //! Such a round is restarted with fewer participants. That is safe for any quorum, so all that is decided here affects
 //! availability only. The members that are left out enter the epoch on their own (`observer.rs`, `learner.rs`).

@@ -1,6 +1,6 @@
 //! With `last_man_standing` or `auto_tie_breaker`, an epoch is followed only by one that a quorum of its electorate begins.
 //!
-//! `docs/internals/replication.md`, "When the rule for quorum changes".
+//! `services/config-store/core/README.md`, "When the rule for quorum changes".
 
 use std::{
     collections::{BTreeMap, BTreeSet},

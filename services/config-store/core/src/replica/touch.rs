@@ -1,4 +1,4 @@
-//! A learner touches a file, which keeps its node's HA lease alive. See `docs/internals/replication.md`, "A learner's touch".
+//! A learner touches a file, which keeps its node's HA lease alive. See `services/config-store/core/README.md`, "A learner's touch".
 //!
 //! The touch is an ordinary operation of the epoch. A learner cannot compute its result, so the operation names members that
 //! [confirm](super::confirming) it. They return the file's digest, and its content if the learner does not have that.

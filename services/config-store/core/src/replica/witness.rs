@@ -1,7 +1,7 @@
 //! A QDevice votes but stores nothing, so a group that needs its vote must show that it has missed no epoch. `two_node` is
 //! treated as a device that votes for every ring.
 //!
-//! See `docs/internals/replication.md`, "With a QDevice".
+//! See `services/config-store/core/README.md`, "With a QDevice".
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! guestd's operation engine, without I/O. See `docs/internals/operations.md`.
+//! guestd's operation engine, without I/O. See `services/guest/engine/core/README.md`.
 //!
 //! An operation only works forwards. Before each effect, it adds to its [`Record`] what would have to be cleaned up, and its
 //! commit replaces that by what remains to be done. However it ends, the [`Reconciler`] then empties the record.

@@ -1,4 +1,4 @@
-//! Synchronous replication of a VM's local disks to one other node, without I/O. See `docs/internals/disk-replication.md`.
+//! Synchronous replication of a VM's local disks to one other node, without I/O. See `services/guest/replication/core/README.md`.
 //!
 //! QEMU moves the data: a `quorum` node sends each write to the local volume and to an NBD export on the replica, and pauses
 //! the VM if either fails. This crate decides when the VM may continue alone, when the copies are equal again, and which

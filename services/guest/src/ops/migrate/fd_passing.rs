@@ -1,4 +1,4 @@
-//! Receives the connection to the other node that migrationd passes to QEMU (`docs/internals/migration.md`, "Connections").
+//! Receives the connection to the other node that migrationd passes to QEMU (`services/migration/core/README.md`, "Connections").
 
 use std::{
     io::{self, IoSliceMut},

@@ -1,4 +1,4 @@
-//! The operations that migrationd needs on each node (`docs/internals/migration.md`). Ownership of a guest follows from the
+//! The operations that migrationd needs on each node (`services/migration/core/README.md`). Ownership of a guest follows from the
 //! replicated configuration alone, never from the state of a process.
 //!
 //! A live migration calls `begin_migration` on the source, `start_incoming` on the target, `commit` on the source, `resume` on

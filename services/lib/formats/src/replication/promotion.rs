@@ -2,7 +2,7 @@
 //!
 //! The rule is only as good as the record that it reads. With a QDevice, successive quorums need not share a node, so a
 //! lone node could hold an outdated `current`. The config store already closes that gap: such a node has the vote, but
-//! cannot commit (rule 10 in `docs/internals/replication.md`). A promotion is a commit, so it needs no test of its own.
+//! cannot commit (rule 10 in `services/config-store/core/README.md`). A promotion is a commit, so it needs no test of its own.
 //! This module only excludes the configurations in which the store itself can fork.
 
 use quorate_types::Reason;

@@ -1,6 +1,6 @@
 //! `priv/quorate/replication/sync/VMID.json`: the record of a synchronous job. It is changed only by compare-and-swap.
 //!
-//! See `docs/internals/disk-replication.md`. Each transition returns the next version; when to commit it is decided by
+//! See `services/guest/replication/core/README.md`. Each transition returns the next version; when to commit it is decided by
 //! `replication-core` and by [`promotion`](super::promotion).
 
 use std::{

@@ -11,7 +11,7 @@
 //!
 //! Integers are little endian. The header is the associated data, and its bytes 10 to 21 are the nonce.
 //!
-//! Sources: `docs/internals/knet.md`; RFC 5869; NIST SP 800-38D.
+//! Sources: `services/membership/core/src/knet/README.md`; RFC 5869; NIST SP 800-38D.
 
 use std::fmt;
 

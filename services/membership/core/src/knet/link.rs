@@ -6,7 +6,7 @@
 //! - no pong for the adjusted timeout takes it down
 //!
 //! The adjusted timeout is `ping_timeout · backoff + 2 · latency`. To prevent flapping, the backoff is set to 10 when a
-//! link goes down, and decreases by 1 per second to 1. Source: `docs/internals/knet.md`.
+//! link goes down, and decreases by 1 per second to 1. Source: `services/membership/core/src/knet/README.md`.
 //!
 //! Differs: the reference also applies the backoff to a new link, whose failure would then be detected only after the
 //! token loss. It also polls its links every 200 ms, whereas each deadline here is exact.

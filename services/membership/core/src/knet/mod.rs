@@ -37,7 +37,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Sources: `docs/internals/knet.md`; corosync.conf(5).
+//! Sources: `services/membership/core/src/knet/README.md`; corosync.conf(5).
 
 mod aead;
 mod config;

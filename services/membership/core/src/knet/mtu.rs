@@ -2,7 +2,7 @@
 //!
 //! Sizes *on the wire* include IP and UDP headers. The search probes sizes between a floor that
 //! every network carries and 65535: the largest first, since the kernel immediately reports the
-//! interface's MTU, then that MTU, then by bisection. Source: `docs/internals/knet.md`.
+//! interface's MTU, then that MTU, then by bisection. Source: `services/membership/core/src/knet/README.md`.
 
 use std::net::SocketAddr;
 

@@ -3,7 +3,7 @@
 //! A ping's timestamp, which every implementation echoes, contains a challenge. A peer that recognizes it appends an [`Offer`] to
 //! its pong. A link comes up only after pongs, so both ends know the format before they exchange data.
 //!
-//! Source: `docs/internals/knet.md`.
+//! Source: `services/membership/core/src/knet/README.md`.
 
 use std::{
     collections::VecDeque,

@@ -1,4 +1,4 @@
-//! A learner: a member that catches up while the others write. See `docs/internals/replication.md`, "Slow members and learners".
+//! A learner: a member that catches up while the others write. See `services/config-store/core/README.md`, "Slow members and learners".
 //!
 //! It requests a snapshot through the group, so it knows the position in the total order at which the source takes it. It fetches the
 //! snapshot point to point, adopts it, applies the operations that were ordered meanwhile, and is then in the epoch.

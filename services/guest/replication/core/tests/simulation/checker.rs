@@ -1,4 +1,4 @@
-//! The invariants of `docs/internals/disk-replication.md`, checked against the models and never against the core's beliefs.
+//! The invariants of `services/guest/replication/core/README.md`, checked against the models and never against the core's beliefs.
 
 use replication_core::{
     Record, State,

@@ -4,7 +4,7 @@
 //! is degraded, its nodes therefore probe each other out of band and exchange the results. A stable ring on a LAN sends no probes.
 //!
 //! Expelling a node adds it to the failed list, and ignoring it is equivalent to packet loss. Totem tolerates both at any time, so no
-//! safety property depends on a verdict. `docs/internals/feature-levels.md`, "Quarantine", has the thresholds.
+//! safety property depends on a verdict. `services/membership/core/README.md`, "Quarantine", has the thresholds.
 //!
 //! - `packet.rs`, `prober.rs`, `record.rs`: the probes and their results
 //! - `delay.rs`, `latency.rs`: the measured delay, which extends the probes' deadlines and the ring's timers

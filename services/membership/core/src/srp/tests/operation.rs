@@ -110,7 +110,7 @@ fn node_without_progress_for_too_many_rotations_cuts_itself_off() {
     assert_eq!(bench.rings[&2].status().members, [id(2)]);
 }
 
-/// Scenario 42 in `docs/internals/correctness.md`.
+/// Scenario 42 in `integration/model/simulator/README.md`.
 #[test]
 fn requests_that_a_node_cannot_serve_cost_it_nothing_of_its_own_share() {
     let (mut bench, mut token) = second_of_two();

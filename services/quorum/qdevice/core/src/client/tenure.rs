@@ -4,7 +4,7 @@
 //! the server's messages, not on a clock: a node that was paused reads the NACK before any later grant.
 //!
 //! With three or more nodes, `lms` may vote for another partition without sending this one a NACK. There, a tenure also ends after a
-//! long wait for the vote, and a partition outlasts that wait. See `docs/internals/replication.md`, "With a QDevice".
+//! long wait for the vote, and a partition outlasts that wait. See `services/config-store/core/README.md`, "With a QDevice".
 
 use std::time::{Duration, Instant};
 
