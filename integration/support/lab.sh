@@ -10,6 +10,8 @@ lab_up() {
     lab_suite="$1"
     shift
     LAB="$(mktemp -d "${TMPDIR:-/tmp}/quorate-lab-XXXXXX")"
+    # The users of unprivileged containers pass through it.
+    chmod 711 "$LAB"
     export LAB QUORATE_PLAYGROUND="$LAB/nodes"
     trap lab_down EXIT
     trap 'exit 130' HUP INT TERM

@@ -64,13 +64,9 @@ class Cluster:
         return tokens
 
     def prepare_for_guests(self) -> None:
-        """In a playground of `lab.sh`: gives each node the bridge vmbr0, and allows unprivileged containers."""
+        """In a playground of `lab.sh`: gives each node the bridge vmbr0."""
         for node in self.names:
             self.on(node, "ip -batch -", stdin="link add vmbr0 type bridge\nlink set vmbr0 up\n")
-            # The users of unprivileged containers must reach the node's /run, as on a real host.
-            runtime = Path(self.dir, node, "run")
-            for directory in (runtime, *runtime.parents[:3]):
-                directory.chmod(0o711)
 
     def shared_directory(self, name: str) -> Path:
         """In a playground of `lab.sh`: creates a directory beside it that every node has as `/NAME`."""

@@ -12,6 +12,7 @@
 //! | `launch.rs`, `stop.rs` | starting LXC and reattaching to it; shutdown and stop |
 //! | `stage.rs`, `staging.rs`, `loop_device.rs` | the private mount namespace; abandoning it; images as block devices |
 //! | `image_lock.rs`, `late_writes.rs` | the lock of a mounted image; the volumes that a takeover could damage |
+//! | `users.rs` | the IDs of an unprivileged container, and its path to the stage |
 //! | `root_fs.rs` | confined access to a container's files |
 //! | `volumes.rs` | locating, formatting, freezing and copying volumes |
 //! | `host_mount.rs`, `file_systems.rs` | `pct mount`; `pct df` and `pct fstrim` |
@@ -40,6 +41,7 @@ pub mod stage;
 mod staging;
 mod stop;
 mod suspension;
+mod users;
 pub mod volumes;
 
 pub use self::{

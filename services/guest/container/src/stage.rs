@@ -250,6 +250,8 @@ impl Stage {
         }
         let namespace = self.create_namespace().map_err(Error::file(&self.directory))?;
         staging.update(|held| held.namespace = Some(namespace))?;
+        crate::users::admit(&self.directory, &self.ids)
+            .map_err(Error::container(self.vmid, "unprivileged"))?;
         for Located { mount, path } in located {
             let alone = volume_directory(&self.directory, &mount.key);
             let device = staging.update(|held| held.devices.remove(&mount.key))?;
