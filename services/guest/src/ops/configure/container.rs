@@ -18,7 +18,7 @@ use super::{
     change::{SIZE_ALIGNMENT, THOUSANDTH_GIB},
     vm::mac_prefix,
 };
-use crate::{engine::Operation, error::Error, registry::Guests};
+use crate::{engine::Operation, error::Error, ops::power::hookscript, registry::Guests};
 
 /// The size in bytes of a volume of so many thousandths of a GiB.
 pub(crate) fn bytes_of(size: u64) -> u64 {
@@ -56,7 +56,7 @@ pub(crate) async fn resolve_container_value(
     operation: &Operation,
 ) -> Result<String, Error> {
     if !Mount::is_key(key) {
-        return with_mac_address(guests, key, value).await;
+        return resolve_plain_value(guests, key, value).await;
     }
     let mount = Mount::parse(key, value)?;
     let mut next = config.clone();
@@ -83,8 +83,11 @@ pub(crate) async fn resolve_container_value(
     }
 }
 
-/// A value, with a new MAC address if it is a NIC without one.
-pub(crate) async fn with_mac_address(guests: &Guests, key: &str, value: &str) -> Result<String, Error> {
+/// Completes a value that needs no volume: a NIC without a MAC address gets one, and a script must be executable.
+pub(crate) async fn resolve_plain_value(guests: &Guests, key: &str, value: &str) -> Result<String, Error> {
+    if key == hookscript::KEY {
+        hookscript::script_path(guests, value.trim()).await?;
+    }
     let Some(number) = network::number_of(key) else { return Ok(value.trim().to_owned()) };
     let nic = Interface::parse(number, value).map_err(|reason| KeyError::new(key, reason))?;
     let address = match nic.address() {

@@ -9,7 +9,10 @@ use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, VolumeId, references, settings::apply_supported_pending};
 use quorate_types::{GuestKind, Vmid};
 
-use super::life_cycle::{self, HA_OPEN_TIMEOUT, StartOptions};
+use super::{
+    hookscript::{self, Phase},
+    life_cycle::{self, HA_OPEN_TIMEOUT, StartOptions},
+};
 use crate::{
     boot::onboot::blame_storage,
     checks::{capacity::check_failover_capacity, firewall, settings},
@@ -55,6 +58,7 @@ pub(crate) async fn start_container(
             cause = None;
         }
         check_failover_capacity(guests, vmid, options).await?;
+        hookscript::run_hook(guests, vmid, &loaded.config, Phase::PreStart).await?;
         let limit = if options.for_ha { HA_OPEN_TIMEOUT } else { OPEN_TIMEOUT };
         guests.volumes.wait_for_images(vmid, &loaded.config, limit).await?;
         Ok::<_, Error>((cause, writer))
@@ -98,6 +102,9 @@ pub(crate) async fn check_container_start(
     let mut next = config.clone();
     apply_pending(&mut next);
     templates::check_startable(guests, vmid, &next).await?;
+    if let Some(script) = next.get(hookscript::KEY) {
+        hookscript::script_path(guests, script).await.map_err(Error::setting(vmid))?;
+    }
     plan(guests, vmid, &next).await.map(drop)
 }
 

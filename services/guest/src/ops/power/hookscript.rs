@@ -14,7 +14,7 @@ use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     content::{DATA_SNIPPETS, is_data_snippet},
-    guest::{VmConfig, keys::KeyError},
+    guest::{VmConfig, container::ROOTFS, keys::KeyError},
 };
 use quorate_types::Vmid;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -68,7 +68,7 @@ pub(crate) async fn run_hook(
 }
 
 /// Like [`run_hook`], for a caller that has taken the script's turn earlier.
-pub(crate) async fn run_hook_in_turn(
+async fn run_hook_in_turn(
     guests: &Guests,
     vmid: Vmid,
     config: &VmConfig,
@@ -79,25 +79,44 @@ pub(crate) async fn run_hook_in_turn(
     let Err(reason) = run_script(guests, vmid, script, phase).await else { return Ok(()) };
     let reason = format!("{} failed: {reason}", phase.name());
     if phase == Phase::PreStart {
-        return Err(VmError::host_lacks(vmid, KEY)(reason).into());
+        return Err(match config.get(ROOTFS) {
+            Some(_) => guestd_container::Error::container(vmid, KEY)(reason).into(),
+            None => VmError::host_lacks(vmid, KEY)(reason).into(),
+        });
     }
     tracing::warn!(vmid = vmid.get(), "{KEY}: {reason}");
     guests.cluster_log(Priority::Warning, format!("guest {vmid}: {KEY}: {reason}")).await;
     Ok(())
 }
 
-/// The configuration of a running VM, if it has a script. One that release 0.1.0 started has none until its next start.
-pub(crate) async fn config_with_hook(guests: &Guests, vmid: Vmid) -> Option<VmConfig> {
-    guests.vm(vmid)?.hardware()?;
+/// The configuration of a running guest, if it has a script. A VM that release 0.1.0 started has none until its next start.
+async fn config_with_hook(guests: &Guests, vmid: Vmid) -> Option<VmConfig> {
+    if guests.containers.get(vmid).is_none() {
+        guests.vm(vmid)?.hardware()?;
+    }
     let loaded = guests.load_config(vmid).await.inspect_err(|error| {
         if matches!(error, Error::ConfigStore(_)) {
-            tracing::warn!(vmid = vmid.get(), %error, "cannot read the VM's config; any hookscript is skipped");
+            tracing::warn!(vmid = vmid.get(), %error, "cannot read the guest's config; any hookscript is skipped");
         }
     });
     Some(loaded.ok()?.config).filter(|config| config.get(KEY).is_some())
 }
 
-/// Runs [`Phase::PreStop`] for a running VM.
+/// Takes the turn for [`Phase::PostStop`] of a guest that has exited but is still registered, so that it precedes the script of the
+/// next start. The result runs the script.
+pub(crate) async fn prepare_post_stop(guests: &Guests, vmid: Vmid) -> impl Future<Output = ()> {
+    let hook = match config_with_hook(guests, vmid).await {
+        Some(config) => Some((config, guests.lock_hooks(vmid).await)),
+        None => None,
+    };
+    async move {
+        if let Some((config, turn)) = hook {
+            let _ = run_hook_in_turn(guests, vmid, &config, Phase::PostStop, turn).await;
+        }
+    }
+}
+
+/// Runs [`Phase::PreStop`] for a running guest.
 pub(crate) async fn announce_stop(guests: &Guests, vmid: Vmid) {
     if let Some(config) = config_with_hook(guests, vmid).await {
         let _ = run_hook(guests, vmid, &config, Phase::PreStop).await;

@@ -120,9 +120,10 @@ pub(crate) async fn start_holding_lock(
     templates::check_startable(guests, vmid, &loaded.config).await?;
     let findings = check_settings(guests, vmid, loaded.kind, &loaded.config, &options).await?;
     if loaded.kind == GuestKind::Container {
+        let config = loaded.config.clone();
         let pid = start_container(guests, vmid, loaded, &options, ha).await?;
         record_start(guests, vmid, pid, began, findings);
-        return Ok(());
+        return hookscript::run_hook(guests, vmid, &config, Phase::PostStart).await;
     }
     // An offline migration is copying its disks, so `skip_lock` does not apply.
     if let Some(lock) = loaded.config.lock().filter(|_| loaded.config.get(migrate::ID).is_some()) {
@@ -263,6 +264,7 @@ pub(crate) async fn power_down(
     guests.onboot.queue.remove(vmid);
     quorate_task::accept();
     if let Some(container) = guests.containers.get(vmid) {
+        hookscript::announce_stop(guests, vmid).await;
         container.request_shutdown(timeout).await?;
         drop(guest_lock);
         return Ok(container.wait_for_shutdown(timeout, force).await?);
@@ -416,6 +418,7 @@ pub(crate) async fn stop(guests: &Guests, vmid: Vmid, skip_lock: bool, for_ha: b
     guests.outages.end(vmid);
     guests.tasks.note_stop(vmid);
     if let Some(container) = guests.containers.get(vmid) {
+        hookscript::announce_stop(guests, vmid).await;
         await_exit(guests, vmid, container.terminate()).await?;
         return Ok(true);
     }

@@ -9,7 +9,10 @@ use guestd_container::{
 use guestd_host::{guard::fencing_failure, run_dir};
 use quorate_types::Vmid;
 
-use crate::registry::{Guests, lease};
+use crate::{
+    ops::power::hookscript,
+    registry::{Guests, lease},
+};
 
 /// Takes note of a container, and follows it to its end.
 pub(crate) fn supervise(guests: &Arc<Guests>, container: Container) -> Arc<Container> {
@@ -29,10 +32,12 @@ async fn watch_monitor(guests: Arc<Guests>, container: Arc<Container>) {
     if failure.is_some() {
         guests.set_failure(vmid, failure.clone());
     }
+    let post_stop = hookscript::prepare_post_stop(&guests, vmid).await;
     guests.containers.unregister(vmid);
     guests.update_running_gauge();
     run_dir::clean(&guests.guest_run_dir(vmid));
     guests.notify_changed(vmid);
+    post_stop.await;
     // Before `cleaned_up`, which ends that user's task.
     let user = guests.stopped_by(vmid).await;
     container.cleaned_up.cancel();

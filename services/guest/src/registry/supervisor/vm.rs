@@ -10,10 +10,7 @@ use quorate_types::Vmid;
 use tokio::sync::broadcast;
 
 use crate::{
-    ops::{
-        configure::live_change,
-        power::hookscript::{self, Phase},
-    },
+    ops::{configure::live_change, power::hookscript},
     registry::{Guests, lease},
     replication::sync,
 };
@@ -65,19 +62,15 @@ async fn handle_exit(guests: &Guests, vm: &Vm) {
     }
     // While the VM is still registered, so that no new start uses the directory meanwhile.
     leftover::clean_up(&vm.directory).await;
-    // The script takes its turn now, so that it precedes that of the next start.
-    let hook = match hookscript::config_with_hook(guests, vmid)
-        .await
-        .filter(|_| !is_incoming && migrated_to.is_none())
-    {
-        Some(config) => Some((config, guests.lock_hooks(vmid).await)),
-        None => None,
+    let post_stop = match is_incoming || migrated_to.is_some() {
+        true => None,
+        false => Some(hookscript::prepare_post_stop(guests, vmid).await),
     };
     guests.vms.unregister(vmid);
     guests.update_running_gauge();
     guests.notify_changed(vmid);
-    if let Some((config, turn)) = hook {
-        let _ = hookscript::run_hook_in_turn(guests, vmid, &config, Phase::PostStop, turn).await;
+    if let Some(post_stop) = post_stop {
+        post_stop.await;
     }
     // Before `cleaned_up`, which ends that user's task.
     let user = guests.stopped_by(vmid).await;
