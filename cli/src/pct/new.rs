@@ -3,7 +3,7 @@
 use std::{io, time::Duration};
 
 use quorate_daemon::client::deadline;
-use quorate_formats::guest::container::{Mount, ROOTFS};
+use quorate_formats::guest::container::{Mount, ROOTFS, initial_rootfs};
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
 use serde_json::json;
 
@@ -23,6 +23,7 @@ const UNPACK: Duration = Duration::from_secs(24 * 3600);
 /// Create a container from a template.
 ///
 /// The root file system is a new volume, specified as --rootfs STORAGE:SIZE in GiB (default: 4 GiB on --storage).
+/// The container is unprivileged unless --unprivileged 0 is given.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = crate::key_help::CONTAINER.clone() + "
 Options besides the configuration keys:
@@ -34,7 +35,7 @@ Options besides the configuration keys:
 
 Examples:
   pct create 101 local:vztmpl/debian-12-standard_12.7-1_amd64.tar.zst --hostname web1 --rootfs local:8 --password
-  pct create 102 local:vztmpl/alpine-3.20.tar.gz --unprivileged 1 --memory 128 --storage fast \\
+  pct create 102 local:vztmpl/alpine-3.20.tar.gz --memory 128 --storage fast \\
     --net0 name=eth0,bridge=vmbr0,ip=10.0.0.5/24,gw=10.0.0.1 --onboot 1 --start")]
 pub(crate) struct CreateArgs {
     /// Container ID: 100 to 999999999, unique in the cluster
@@ -76,7 +77,7 @@ pub(crate) struct RestoreArgs {
 
 /// Clone a container on its node. Ctrl-C cancels the clone.
 ///
-/// The clone gets volumes of its own, new MAC addresses and a new machine ID. A running container cannot write during the copy.
+/// The clone gets volumes of its own, new MAC addresses, SSH host keys and machine ID. A running container cannot write during the copy.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CloneArgs {
     /// Container ID
@@ -182,8 +183,9 @@ pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'
     let ssh_public_keys = options.take("ssh-public-keys").map(read).transpose()?.unwrap_or_default();
     let pool = options.take("pool").unwrap_or_default();
     // First, so that an explicit --rootfs overrides it.
-    let rootfs =
-        options.storage.map(|storage| ConfigEntry { key: ROOTFS.to_owned(), value: format!("{storage}:4") });
+    let rootfs = options
+        .storage
+        .map(|storage| ConfigEntry { key: ROOTFS.to_owned(), value: initial_rootfs(&storage) });
     let message = api::CreateRequest {
         vmid: args.vmid,
         entries: rootfs.into_iter().chain(options.entries).collect(),

@@ -30,7 +30,7 @@ pub(super) const MACHINE: GuestType = GuestType::VirtualMachine;
 With --archive ARCHIVE, the VM is restored from a backup; --storage, --unique, --force and --bwlimit are then those of qmrestore.
 
 Examples:
-  qm create 100 --name web1 --memory 2048 --scsihw virtio-scsi-pci --scsi0 local:32,format=qcow2
+  qm create 100 --name web1 --memory 2048 --scsi0 local:32,format=qcow2
   qm create 101 --memory 512 --virtio0 local:0.25 --net0 virtio,bridge=vmbr0 --onboot 1 --start
   qm create --name debian --scsi0 local:0,import-from=debian-13-genericcloud-amd64.qcow2")]
 pub(crate) struct CreateArgs {

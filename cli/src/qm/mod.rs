@@ -46,7 +46,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     max_term_width = 100,
     after_long_help = "\
 Examples:
-  qm create 100 --name web1 --memory 2048 --cores 2 --scsihw virtio-scsi-pci --scsi0 local:32
+  qm create 100 --name web1 --memory 2048 --cores 2 --scsi0 local:32
   qm set 100 --onboot 1 --startup order=1,up=30
   qm start 100
   qm shutdown 100 --timeout 2m --forceStop

@@ -29,12 +29,12 @@ class OneHost(Lab):
         cls.sh("pvecm create lab --timeout 2m")
         cls.host.write("/root/counter.qcow2", counter.image())
         cls.sh("mkdir -p /var/lib/vz/template/cache; mv /root/debian-13.tar.zst /var/lib/vz/template/cache")
-        options = "--storage local --rootfs 1 --memory 256"
+        options = "--storage local --rootfs 1 --memory 256 --unprivileged 0"
         cls.creation = cls.sh(f"pct create 200 local:vztmpl/debian-13.tar.zst {options} 2>&1")
 
     def create_vm(self, options=""):
         disk = "--virtio0 local:0,import-from=/root/counter.qcow2"
-        self.sh(f"qm create 100 --memory 128 --vga none --cpu x86-64-v2-AES --serial0 socket {disk} {options}")
+        self.sh(f"qm create 100 --memory 128 --vga none --serial0 socket {disk} {options}")
         self.addCleanup(self.sh, "qm stop 100 || true; qm destroy 100")
 
     def start_container(self, vmid, options):
@@ -83,7 +83,7 @@ class OneHost(Lab):
 
     def test_an_unprivileged_container_runs_although_root_had_another_id_range(self):
         self.assertEqual(self.sh("cat /etc/subuid /etc/subgid"), "root:1000000:65536\nroot:100000:65536\n" * 2)
-        self.sh("pct create 201 local:vztmpl/debian-13.tar.zst --storage local --rootfs 1 --unprivileged 1")
+        self.sh("pct create 201 local:vztmpl/debian-13.tar.zst --storage local --rootfs 1")
         self.start_container(201, "--features nesting=1")
         self.assertEqual(self.sh("pct exec 201 -- cat /proc/1/uid_map").split(), ["0", "100000", "65536"])
 

@@ -50,20 +50,6 @@ pub fn has_lxc() -> bool {
     found
 }
 
-/// Whether root may give users of its own to containers. Without `newuidmap` nobody asks.
-#[must_use]
-pub fn has_users() -> bool {
-    let has_line = |file| {
-        fs::read_to_string(file).is_ok_and(|text| text.lines().any(|line| line == "root:100000:65536"))
-    };
-    let found =
-        !PathBuf::from("/usr/bin/newuidmap").exists() || has_line("/etc/subuid") && has_line("/etc/subgid");
-    if !found {
-        test_support::skip::not_tested("/etc/subuid and /etc/subgid need a line root:100000:65536");
-    }
-    found
-}
-
 fn busybox() -> Option<PathBuf> {
     let paths = ["/bin/busybox", "/usr/bin/busybox"].map(PathBuf::from).into_iter();
     // One that was linked to libraries names its loader near its beginning.
@@ -72,13 +58,6 @@ fn busybox() -> Option<PathBuf> {
         !program.is_empty() && !program[..program.len().min(4096)].windows(3).any(|bytes| bytes == b"ld-")
     };
     paths.into_iter().find(is_static)
-}
-
-/// Lets the users of unprivileged containers reach a node's `/run`, as they can on a real host.
-pub fn allow_unprivileged(node: &Node) {
-    for directory in node.root().as_path().join("run").ancestors().take(3) {
-        fs::set_permissions(directory, fs::Permissions::from_mode(0o711)).expect("it is ours");
-    }
 }
 
 /// Puts the template on a node's storage.

@@ -4,7 +4,7 @@ use std::{fs, process::Stdio, time::Duration};
 
 use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{
-    containers::{self, allow_unprivileged, has_lxc, has_users, install_template, pct, sh},
+    containers::{self, has_lxc, install_template, pct, sh},
     counted, create, has_qemu, qm_line, run, run_ok, run_refused,
 };
 use playground::Node;
@@ -146,7 +146,7 @@ async fn succeeds(node: &Node, script: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "copies Debian's packages from the host's apt sources, and builds for minutes"]
 async fn long_debian_is_built_from_verified_packages_and_boots() {
-    if !has_lxc() || !has_users() || !networks::possible() {
+    if !has_lxc() || !networks::possible() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
@@ -162,7 +162,6 @@ async fn long_debian_is_built_from_verified_packages_and_boots() {
     }
     let lab = Lab::cluster_apart(1).await;
     let node = lab.node(1);
-    allow_unprivileged(node);
     let script = format!(
         "ip link add vmbr0 type bridge; ip address add 10.0.0.1/24 dev vmbr0; ip link set vmbr0 up
          ssh-keygen -q -t ed25519 -N '' -f {files}/key"

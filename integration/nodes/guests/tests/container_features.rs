@@ -4,10 +4,7 @@ use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf, process::Stdio};
 
 use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{
-    containers::{
-        SYSTEM, allow_unprivileged, first_process, has_lxc, has_users, image, install_system, pct, refused,
-        sh,
-    },
+    containers::{SYSTEM, first_process, has_lxc, image, install_system, pct, refused, sh},
     run, run_ok,
 };
 use nix::sys::stat::{Mode, umask};
@@ -68,7 +65,7 @@ async fn converse(node: &Node, line: &str, steps: &[(&str, &str)]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_container_gets_its_name_address_dns_and_credentials() {
-    if !has_lxc() || !has_users() || !networks::possible() {
+    if !has_lxc() || !networks::possible() {
         return;
     }
     // The daemons get the umask of their systemd units.
@@ -76,7 +73,6 @@ async fn a_container_gets_its_name_address_dns_and_credentials() {
     let lab = Lab::cluster_apart(1).await;
     umask(own_umask);
     let (node, files) = (lab.node(1), tempfile::tempdir().unwrap());
-    allow_unprivileged(node);
     install_system(node);
     assert!(run_ok(node, "pveam", &["list", "local"]).await.contains(&format!("\n{SYSTEM} ")));
     for line in ["link add vmbr0 type bridge", "address add 10.0.0.1/24 dev vmbr0", "link set vmbr0 up"] {
@@ -181,12 +177,11 @@ async fn a_container_gets_its_name_address_dns_and_credentials() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mount_points_follow_a_container_through_snapshot_clone_backup_and_migration() {
-    if !has_lxc() || !has_users() {
+    if !has_lxc() {
         return;
     }
     let lab = Lab::cluster(2).await;
     let (node, other, shared) = (lab.node(1), lab.node(2), tempfile::tempdir().unwrap());
-    [node, other].into_iter().for_each(allow_unprivileged);
     install_system(node);
     let (directory, create) =
         (shared.path().canonicalize().unwrap(), format!("create 101 {SYSTEM} --rootfs local:0.016 --tty 0"));

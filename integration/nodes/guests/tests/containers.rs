@@ -3,8 +3,8 @@
 use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{
     containers::{
-        TEMPLATE, allow_unprivileged, counted, create, first_process, has_lxc, has_users, image,
-        install_template, lives, monitor, pct, refused, status_is,
+        TEMPLATE, counted, create, first_process, has_lxc, image, install_template, lives, monitor, pct,
+        refused, status_is,
     },
     done, run, run_ok, run_refused,
 };
@@ -196,18 +196,52 @@ async fn a_container_that_runs_is_moved_with_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_root_of_an_unprivileged_container_is_an_ordinary_user_of_the_node() {
-    if !has_lxc() || !has_users() {
+    if !has_lxc() {
         return;
     }
     let lab = Lab::cluster(1).await;
     let node = lab.node(1);
-    allow_unprivileged(node);
-    create(node, "101", &["--unprivileged", "1", "--start"]).await;
+    create(node, "101", &["--start"]).await;
     counted(node, "101", 2).await;
     let status = std::fs::read_to_string(format!("/proc/{}/status", first_process(node, "101").await));
     assert!(status.expect("it runs").contains("Uid:\t100000\t100000"));
     pct(node, &["shutdown", "101"]).await;
     assert_eq!(lives(node, "101"), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_hookscript_of_a_container_sees_each_phase_and_can_abort_a_start() {
+    if !has_lxc() {
+        return;
+    }
+    let lab = Lab::nodes(1).await;
+    let node = lab.node(1);
+    cli::put(node, "storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tcontent rootdir,vztmpl,snippets\n")
+        .await;
+    create(node, "101", &[]).await;
+    let words = ["set", "101", "--hookscript", "local:snippets/hook.sh"];
+    assert!(refused(node, &words, "KEY_INVALID").await.contains("hookscript: "));
+    let [script, log, veto] =
+        ["var/lib/vz/snippets/hook.sh", "phases", "veto"].map(|path| node.root().as_path().join(path));
+    std::fs::create_dir_all(script.parent().expect("a directory")).expect("created");
+    let text = format!("#!/bin/sh\necho $1 $2 >>{}\n! cat {} 2>/dev/null\n", log.display(), veto.display());
+    std::fs::write(&script, text).expect("written");
+    run_ok(node, "chmod", &["+x", script.to_str().expect("UTF-8")]).await;
+    pct(node, &words).await;
+
+    std::fs::write(&veto, "not today\n").expect("written");
+    let why = refused(node, &["start", "101"], "LXC_FAILED").await;
+    assert!(why.contains("pre-start failed") && why.contains("not today"), "{why}");
+    status_is(node, "101", "stopped").await;
+    std::fs::remove_file(&veto).expect("removed");
+    for end in ["shutdown", "stop"] {
+        pct(node, &["start", "101"]).await;
+        counted(node, "101", 1).await;
+        pct(node, &[end, "101"]).await;
+    }
+
+    let life = "101 pre-start\n101 post-start\n101 pre-stop\n101 post-stop\n";
+    assert_eq!(std::fs::read_to_string(&log).expect("it has run"), format!("101 pre-start\n{life}{life}"));
 }
 
 /// Waits until a container's address answers over the bridge of this node.

@@ -37,7 +37,7 @@ const STORAGES: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\n\
                         dir: far\n\tpath /far\n\tcontent images\n\tnodes hp2\n";
 const SMALL: &str = "--memory 16 --kvm 0 --vga none";
 const DISKS: &str = "--scsi0 local:0.001,format=qcow2 --scsi1 local:0.001 --scsi2 local:0.001";
-const CONTAINER: &str = "--rootfs local:0.016 --memory 32 --hostname counter --unprivileged 0";
+const CONTAINER: &str = "--rootfs local:0.016 --memory 32 --hostname counter";
 
 #[derive(Debug, Clone, Copy)]
 enum FrontEnd {
@@ -397,18 +397,6 @@ async fn vms_differ_as_documented(node: &Node, by_cli: u32, by_rest: u32) {
     assert_eq!([by_cli, by_rest].map(|vmid| volume_count(node, "var/lib/vz", vmid + 1)), [0, 3]);
 }
 
-async fn containers_differ_as_documented(node: &Node) {
-    for (program, vmid, command, is_unprivileged) in [
-        ("pct", 7940, "create 7940", false),
-        ("pvesh", 7950, "create /nodes/hp1/lxc --vmid 7950 --ostemplate", true),
-    ] {
-        run_ok(node, program, &words(&format!("{command} {TEMPLATE} --rootfs local:0.016"))).await;
-        let after = state(node, GuestType::Container, vmid).await;
-        assert!(after.contains("rootfs: local:ID/"), "{program}: {after}");
-        assert_eq!(after.contains("unprivileged: 1"), is_unprivileged, "{program}: {after}");
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_has_the_same_effect_through_every_front_end() {
     if !has_qemu() {
@@ -419,10 +407,11 @@ async fn a_request_has_the_same_effect_through_every_front_end() {
     compare(node, GuestType::VirtualMachine, 7710, STEPS).await;
     compare(node, GuestType::VirtualMachine, 7810, COPY_STEPS).await;
     vms_differ_as_documented(node, 7810, 7820).await;
+    let vm = state(node, GuestType::VirtualMachine, 7810).await;
+    assert!(vm.contains("cpu: x86-64-v2") && vm.contains("scsihw: virtio-scsi-single"), "{vm}");
     if has_lxc() {
         install_template(node);
         compare(node, GuestType::Container, 7910, CONTAINER_STEPS).await;
-        containers_differ_as_documented(node).await;
     }
 }
 

@@ -353,6 +353,9 @@ async fn a_container_is_exempt_while_it_has_storage_that_its_volumes_do_not_show
     }
     let lab = cluster().await;
     let node = lab.node(3);
+    // Only a privileged container can mount a block device.
+    pct(node, &["destroy", ID]).await;
+    create(node, ID, &["--unprivileged", "0"]).await;
     ha(node, &["add", ID]).await;
     let init = protected(node, 0).await;
 

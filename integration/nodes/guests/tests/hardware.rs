@@ -37,7 +37,7 @@ async fn devices_keep_their_addresses_on_both_chipsets_whatever_is_added() {
     };
     assert_eq!(addresses(&["net0", "virtio0", "balloon0"]).await, ["00:12.0", "00:0a.0", "00:03.0"]);
 
-    let more = "set 100 --memory 64 --boot order=virtio0 --net7 e1000 --virtio7 local:0.001 --scsi1 local:0.001 \
+    let more = "set 100 --memory 64 --scsihw lsi --boot order=virtio0 --net7 e1000 --virtio7 local:0.001 --scsi1 local:0.001 \
         --scsi15 local:0.001 --sata2 local:0.001 --ide1 local:0.001 --cdrom none --agent 1 --watchdog i6300esb \
         --rng0 /dev/urandom --audio0 device=ich9-intel-hda,driver=none";
     qm_line(node, more).await;

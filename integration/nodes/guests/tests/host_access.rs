@@ -10,7 +10,7 @@ use std::{
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
     agent::Agent,
-    containers::{SYSTEM, allow_unprivileged, has_lxc, has_users, image, install_system, status_is},
+    containers::{SYSTEM, has_lxc, image, install_system, status_is},
     done, has_qemu,
     linux::{self, Image},
     run, run_ok,
@@ -64,15 +64,14 @@ fn allocated(file: &Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scenarios_on_one_cluster() {
-    if !has_lxc() || !has_users() || !has_qemu() {
+    if !has_lxc() || !has_qemu() {
         return;
     }
     let lab = Lab::cluster(2).await;
     let node = lab.node(1);
-    allow_unprivileged(node);
     install_system(node);
     let create = |vmid: u32| format!("pct create {vmid} {SYSTEM} --rootfs local:0.016 --tty 0");
-    ok(node, &format!("{} --mp0 local:0.016,mp=/data", create(101))).await;
+    ok(node, &format!("{} --unprivileged 0 --mp0 local:0.016,mp=/data", create(101))).await;
     ok(node, &format!("{} --unprivileged --features mknod=1", create(102))).await;
     a_mounted_container_has_no_other_writer(node).await;
     a_container_creates_only_harmless_nodes(node).await;

@@ -127,11 +127,10 @@ async fn a_padded_efi_volume_is_converted_to_qcow2_snapshotted_cloned_and_migrat
         let line = setting(node, vmid, "efidisk0").await;
         run_ok(node, "pvesm", &["path", line.split(',').next().expect("a volume")]).await.trim().to_owned()
     };
-    // Without `efitype`, a new disk gets a build that the host has.
+    // Without `efitype`, a new disk gets the build that every Debian has.
     qm_line(node, "create 100 --memory 16 --vga none --kvm 0 --bios ovmf --freeze 1 --efidisk0 local:1")
         .await;
-    let has_2m = Path::new("/usr/share/OVMF/OVMF_VARS.fd").exists();
-    assert_eq!(setting(node, "100", "efidisk0").await.contains("efitype=4m"), !has_2m);
+    assert!(setting(node, "100", "efidisk0").await.contains("efitype=4m"));
     let (raw, original) = (path_of(node, "100").await, tempfile::NamedTempFile::new().expect("a file"));
     fs::File::options().write(true).open(&raw).and_then(|file| file.set_len(4 << 20)).expect("a volume");
     fs::copy(&raw, &original).expect("a copy");

@@ -155,7 +155,7 @@ fn no_key_that_is_always_ignored_reaches_qemu_or_lxc() {
             schema(kind).rows.iter().filter(is_ignored).flat_map(|row| row.patterns()).collect();
         let expected: &[&str] = match kind {
             GuestKind::Vm => &["vmstate", "vmstatestorage", "spice_enhancements"],
-            GuestKind::Container => &["hookscript", "env"],
+            GuestKind::Container => &["env"],
         };
         assert_eq!(keys.iter().map(|(stem, _)| *stem).collect::<Vec<_>>(), expected);
         for (stem, count) in keys {

@@ -15,12 +15,17 @@ const OLDEST_QEMU: &str = "7.2";
 
 static QEMU_PROGRAM: Program = Program::new(QEMU, parse_qemu_version);
 
+/// The flags of the host's CPU; none unless it is an x86.
+pub fn cpu_flags() -> Vec<String> {
+    let processors = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let line = processors.lines().find_map(|line| line.strip_prefix("flags")?.split_once(':'));
+    line.unwrap_or_default().1.split_whitespace().map(str::to_owned).collect()
+}
+
 /// The CPU flag `vmx` or `svm`, if the host has one and `/dev/kvm`. Opening the device proves nothing: it opens where no guest runs.
 pub fn kvm_flag() -> Option<&'static str> {
-    let processors = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let flags = processors.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
-    let found =
-        ["vmx", "svm"].into_iter().find(|wanted| flags.split_whitespace().any(|flag| flag == *wanted));
+    let flags = cpu_flags();
+    let found = ["vmx", "svm"].into_iter().find(|wanted| flags.iter().any(|flag| flag == wanted));
     found.filter(|_| Path::new("/dev/kvm").exists())
 }
 

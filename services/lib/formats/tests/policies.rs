@@ -80,6 +80,20 @@ fn users_can_spell_out_the_defaults_of_a_containers_reserved_options() {
 }
 
 #[test]
+fn each_initial_value_is_one_that_users_may_set() {
+    let vm: Vec<_> = VM.initial_values().collect();
+    assert_eq!(vm, [("cpu", "x86-64-v2-AES"), ("scsihw", "virtio-scsi-single")]);
+    assert_eq!(Vec::from_iter(VM.initial_options("efidisk0")), [("efitype", "4m")]);
+    assert_eq!(Vec::from_iter(CONTAINER.initial_values()), [("unprivileged", "1"), ("rootfs", "local:4")]);
+    for kind in GuestKind::ALL {
+        for (key, value) in schema(kind).initial_values() {
+            assert_eq!(schema(kind).check(key, value), []);
+            assert!(session::check_entry(kind, 100.try_into().unwrap(), key, value).is_ok(), "{key}");
+        }
+    }
+}
+
+#[test]
 fn the_help_lists_the_keys_that_can_be_set() {
     let text = help(&VM);
     assert!(text.contains("  --memory [default: 512]\n      16 to 4194304 MiB\n"), "{text}");

@@ -18,6 +18,16 @@ const LEVELS: [(&str, &str); 4] = [
     ("x86-64-v4", "+avx512f;+avx512bw;+avx512cd;+avx512dq;+avx512vl"),
 ];
 
+/// The highest level up to `wanted` that a host with these flags of /proc/cpuinfo can run. Without flags, it is `wanted`.
+#[must_use]
+pub fn level_for_host(wanted: &str, host_flags: &[String]) -> Option<&'static str> {
+    let has = |flag: &str| {
+        host_flags.is_empty() || host_flags.contains(&flag.trim_start_matches('+').replace('.', "_"))
+    };
+    let levels = &LEVELS[..=LEVELS.iter().position(|(level, _)| *level == wanted)?];
+    levels.iter().take_while(|(_, added)| added.split(';').all(has)).last().map(|(level, _)| *level)
+}
+
 /// Flags and properties by name. QEMU lets `-flag` win over `+flag` whatever their order, so each is given once.
 #[derive(Default)]
 struct Flags(BTreeMap<String, String>);

@@ -16,7 +16,7 @@
 //! | `legacy.rs` | the hardware of release 0.1.0 |
 
 mod boot;
-mod cpu;
+pub mod cpu;
 mod devices;
 mod drives;
 pub mod firmware;

@@ -16,6 +16,7 @@ use quorate_formats::{
         volume::Format,
     },
     paths,
+    settings::VM,
     syntax::property::{Properties, print_size},
     version::major_minor,
 };
@@ -134,13 +135,13 @@ async fn resolve_state_disk(
             return Ok(guests.volumes.check_volume(&volume).await.map(|_| options.print_after(&volume))?);
         }
     };
-    let mut alone = VmConfig::default();
-    alone.set(key, value);
-    // The default is 2m, but Debian 13 has only the 4 MiB builds.
-    if key == EFI && options.get("efitype").is_none() && !Ovmf::of(&alone).variables.is_file() {
-        options.set("efitype", "4m");
-        alone.set(key, &options.print_after(format!("{storage}:1")));
+    for (option, value) in VM.initial_options(key) {
+        if options.get(option).is_none() {
+            options.set(option, value);
+        }
     }
+    let mut alone = VmConfig::default();
+    alone.set(key, &options.print_after(format!("{storage}:1")));
     let ovmf = (key == EFI).then(|| Ovmf::of(&alone));
     if let Some(ovmf) = &ovmf {
         if options.boolean("pre-enrolled-keys", false) == Ok(true) && options.get("efitype") != Some("4m") {

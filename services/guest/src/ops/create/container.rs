@@ -18,7 +18,7 @@ use guestd_container::{
 use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
     VmConfig,
-    container::{Mount, ROOTFS, Source, keys},
+    container::{Mount, Source, keys},
 };
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
 use quorate_types::Vmid;
@@ -32,7 +32,7 @@ use crate::{
             vma_writer::{CopyError, Throttle},
         },
         configure::{
-            container::{bytes_of, with_mac_address},
+            container::{bytes_of, resolve_plain_value},
             password,
             resolver::host_resolver,
         },
@@ -41,8 +41,6 @@ use crate::{
     task::Task,
 };
 
-/// The default of `rootfs`. Source: pct(1).
-const DEFAULT_ROOTFS: &str = "local:4";
 /// The shortest password. Source: pct(1).
 const PASSWORD_MIN: usize = 5;
 
@@ -59,7 +57,6 @@ pub(super) struct Plan {
 /// Validates a request, and finds its template.
 pub(super) async fn plan(guests: &Guests, vmid: Vmid, request: &api::CreateRequest) -> Result<Plan, Error> {
     let mut config = VmConfig::default();
-    config.set(ROOTFS, DEFAULT_ROOTFS);
     apply_container_entries(guests, &mut config, &request.entries).await?;
     container::check(vmid, &config)?;
     let invalid = |why: TemplateError| Error::InvalidField { field: "template", reason: why.to_string() };
@@ -81,7 +78,7 @@ pub(crate) async fn apply_container_entries(
 ) -> Result<(), Error> {
     for ConfigEntry { key, value } in entries {
         keys::check(key, value)?;
-        config.set(key, &with_mac_address(guests, key, value).await?);
+        config.set(key, &resolve_plain_value(guests, key, value).await?);
     }
     Ok(())
 }

@@ -7,7 +7,10 @@ mod vm;
 
 use std::sync::Arc;
 
+use guest_core::command_line::cpu;
+use guestd_qemu::host;
 use quorate_client::Priority;
+use quorate_formats::guest::settings::schema;
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
 use tokio_util::sync::CancellationToken;
@@ -68,6 +71,16 @@ fn kind_of(request: &api::CreateRequest) -> GuestKind {
     if request.r#type() == api::GuestType::Container { GuestKind::Container } else { GuestKind::Vm }
 }
 
+/// Adds the keys that every new guest gets, unless the request has them. `cpu_flags` are those of the host.
+fn add_initial_values(request: &mut api::CreateRequest, cpu_flags: &[String]) {
+    for (key, value) in schema(kind_of(request)).initial_values() {
+        let value = if key == "cpu" { cpu::level_for_host(value, cpu_flags) } else { Some(value) };
+        if let Some(value) = value.filter(|_| request.entries.iter().all(|entry| entry.key != key)) {
+            request.entries.push(api::ConfigEntry { key: key.to_owned(), value: value.to_owned() });
+        }
+    }
+}
+
 /// Checks the setup of a request and takes it out. Its settings stay, as part of the initial configuration.
 fn take_setup(request: &mut api::CreateRequest, kind: GuestKind) -> Result<Option<api::GuestSetup>, Error> {
     let Some(mut steps) = request.setup.take() else { return Ok(None) };
@@ -90,9 +103,10 @@ fn take_setup(request: &mut api::CreateRequest, kind: GuestKind) -> Result<Optio
 pub(crate) async fn create_as(
     guests: &Arc<Guests>,
     access: Access,
-    request: api::CreateRequest,
+    mut request: api::CreateRequest,
     abandoned: &CancellationToken,
 ) -> Result<(), Error> {
+    add_initial_values(&mut request, &host::cpu_flags());
     access.check_create(&request)?;
     let vmid = Vmid::try_from(request.vmid)?;
     access.check_vmid(guests, vmid).await?;
@@ -176,6 +190,32 @@ mod tests {
             r#type: api::GuestType::Container.into(),
             template: "local:vztmpl/a.tar".to_owned(),
             ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_new_guest_gets_the_initial_values_that_its_request_lacks_and_its_host_can_run() {
+        let completed = |kind: api::GuestType, given: &[(&str, &str)], flags: &str| {
+            let entries =
+                given.iter().map(|&(key, value)| api::ConfigEntry { key: key.into(), value: value.into() });
+            let mut request =
+                api::CreateRequest { r#type: kind.into(), entries: entries.collect(), ..Default::default() };
+            add_initial_values(&mut request, &Vec::from_iter(flags.split_whitespace().map(str::to_owned)));
+            Vec::from_iter(request.entries.iter().map(|entry| format!("{}={}", entry.key, entry.value)))
+                .join(" ")
+        };
+        let (vm, container) = (api::GuestType::VirtualMachine, api::GuestType::Container);
+        assert_eq!(completed(container, &[], ""), "unprivileged=1 rootfs=local:4");
+        assert_eq!(completed(container, &[("unprivileged", "0")], ""), "unprivileged=0 rootfs=local:4");
+        assert_eq!(completed(vm, &[("cpu", "host"), ("scsihw", "lsi")], ""), "cpu=host scsihw=lsi");
+        for (flags, cpu) in [
+            ("pni ssse3 sse4_1 sse4_2 popcnt aes avx", "cpu=x86-64-v2-AES "),
+            ("pni ssse3 sse4_1 sse4_2 popcnt", "cpu=x86-64-v2 "),
+            ("pni ssse3 aes", ""),
+            // A host of another architecture emulates the CPU.
+            ("", "cpu=x86-64-v2-AES "),
+        ] {
+            assert_eq!(completed(vm, &[], flags), format!("{cpu}scsihw=virtio-scsi-single"));
         }
     }
 

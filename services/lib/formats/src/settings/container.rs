@@ -13,6 +13,7 @@ use super::{
         Values::{Any, Boolean, Decimal, False, Form, Integer, ListOf, OneOf, Other, Range, True},
         ignored, implemented, options, rejected, strict,
     },
+    vm::HOOKSCRIPT,
     vm_options::STARTUP,
 };
 use crate::guest::{container::keys, values};
@@ -63,7 +64,7 @@ pub static CONTAINER: Schema = Schema {
             "maintained by the daemons",
         )
         .set_by(Daemon, OPTIONS),
-        ignored("hookscript", Any, "the script is not run").set_by(Host, OPTIONS).applies(AtOnce),
+        HOOKSCRIPT,
         implemented("arch", Any, "the personality of the container's processes")
             .set_by(User, OPTIONS)
             .applies(AtCreation)
@@ -72,7 +73,8 @@ pub static CONTAINER: Schema = Schema {
         implemented("unprivileged", Boolean, "maps users and groups to 100000 and above")
             .set_by(User, OPTIONS)
             .applies(AtCreation)
-            .default("0"),
+            .default("0")
+            .initial("1"),
         options("features", None, &FEATURES).set_by(User, ALLOCATE),
         implemented("memory", Integer, "the memory limit").set_by(User, RAM).default("512").bounds(
             16,
@@ -92,6 +94,7 @@ pub static CONTAINER: Schema = Schema {
         options("rootfs", Some("volume"), &ROOTFS)
             .set_by(User, DISKS)
             .applies(AtCreation)
+            .initial("local:4")
             .parser(parse::mount),
         implemented("unused[256]", Any, "a detached volume")
             .set_by(Root, DISKS)

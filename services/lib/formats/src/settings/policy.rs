@@ -1,10 +1,11 @@
 //! The columns that a guest's setting has besides its support: access, privilege, default, validation and live change.
 //!
-//! They stand in the first row of a key, and hold for all of its values. The options of a property string have only an access.
+//! They stand in the first row of a key, and hold for all of its values. The options of a property string have only an access
+//! and an initial value.
 
 use std::fmt;
 
-use super::schema::{Row, Schema};
+use super::schema::{Row, Schema, Values};
 use crate::access::Privilege;
 
 pub(super) const OPTIONS: &[Privilege] = &[Privilege::VmConfigOptions];
@@ -89,6 +90,9 @@ pub struct Policy {
     pub applies: Applies,
     /// The value that applies without the key, unless that depends on other keys or the node.
     pub default: Option<&'static str>,
+    /// The value that is written into a new guest, or a new disk, whose request lacks the key. Clients of Proxmox VE take a key
+    /// that they have not sent for a change, so only keys that they always send can have one.
+    pub initial: Option<&'static str>,
     /// The inclusive bounds of a new value, with their unit. A stored value outside of them is not rejected for that.
     pub bounds: Option<(u64, u64, &'static str)>,
     /// Further validates a new value.
@@ -103,6 +107,7 @@ impl Policy {
         needs_sys_modify: false,
         applies: Applies::NextStart,
         default: None,
+        initial: None,
         bounds: None,
         parser: None,
     };
@@ -119,6 +124,20 @@ impl Schema {
     #[must_use]
     pub fn first_row(&self, key: &str) -> Option<&'static Row> {
         self.rows.iter().find(|row| row.has_name(key))
+    }
+
+    /// The keys that have an [initial value](Policy::initial), with that value.
+    pub fn initial_values(&self) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
+        self.rows.iter().filter_map(|row| Some((row.names, row.policy.initial?)))
+    }
+
+    /// The same for the options of a key.
+    pub fn initial_options(&self, key: &str) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
+        let options = self.first_row(key).and_then(|row| match row.values {
+            Values::Options { schema, .. } => Some(schema),
+            _ => None,
+        });
+        options.into_iter().flat_map(Self::initial_values)
     }
 
     /// Each key of a guest once: its name, the number of its indexes if it has any, and its first row.
@@ -154,6 +173,11 @@ impl Row {
 
     pub(super) const fn default(mut self, value: &'static str) -> Self {
         self.policy.default = Some(value);
+        self
+    }
+
+    pub(super) const fn initial(mut self, value: &'static str) -> Self {
+        self.policy.initial = Some(value);
         self
     }
 

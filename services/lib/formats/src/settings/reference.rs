@@ -64,6 +64,9 @@ In the configuration of a guest:
 
 - The first row of a key states its default, who may set it, the [privilege](security.md#settings) that a change needs, and when a
   change to a running guest applies. `live` means at once where QEMU allows it, and otherwise at the next start.
+- The default applies while the key is missing. A value marked \"new guests\" is written into a guest that is created without the
+  key, through any interface. A node whose CPU lacks `x86-64-v2-AES` writes `x86-64-v2`, or else no `cpu`. Clones and restores keep
+  the values of their source.
 - `create` and `set` also reject unknown keys, and keys that the daemons maintain.
 - A setting that needs another one, such as `efidisk0` without `bios: ovmf`, is ignored. Settings that contradict each other or the
   node, such as an `mtu` above the bridge's, fail the start.
@@ -203,11 +206,9 @@ fn policy_cells(policy: Policy) -> String {
     }
     let privileges: Vec<_> = privileges.iter().map(|privilege| format!("`{privilege}`")).collect();
     let system = if policy.needs_sys_modify { " and `Sys.Modify`" } else { "" };
-    format!(
-        " {} | {access} | {}{system} | {applies} |",
-        policy.default.unwrap_or_default(),
-        privileges.join(" or ")
-    )
+    let initial = policy.initial.map(|value| format!("new guests: {value}"));
+    let defaults: Vec<_> = policy.default.into_iter().chain(initial.as_deref()).collect();
+    format!(" {} | {access} | {}{system} | {applies} |", defaults.join("; "), privileges.join(" or "))
 }
 
 fn names(row: &Row) -> String {

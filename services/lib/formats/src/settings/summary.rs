@@ -25,7 +25,12 @@ pub fn help(schema: &Schema) -> String {
     let mut text = String::from("Configuration keys:\n");
     for (name, count, first) in settings {
         let index = count.map(|count| format!("[0-{}]", count - 1)).unwrap_or_default();
-        let default = first.policy.default.map(|value| format!(" [default: {value}]")).unwrap_or_default();
+        let default = first
+            .policy
+            .initial
+            .or(first.policy.default)
+            .map(|value| format!(" [default: {value}]"))
+            .unwrap_or_default();
         let _ = writeln!(text, "  --{name}{index}{default}");
         for row in schema
             .rows
@@ -86,6 +91,7 @@ fn web_row(schema: &Schema, name: &str, count: Option<u32>, row: &Row) -> String
         ("slots", json!(count)),
         ("unnamed", json!(unnamed)),
         ("fallback", json!(policy.default)),
+        ("initial", json!(policy.initial)),
         ("min", json!(policy.bounds.map(|(min, ..)| min))),
         ("max", json!(policy.bounds.map(|(_, max, _)| max))),
         ("input", json!(input)),

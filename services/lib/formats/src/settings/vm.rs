@@ -8,7 +8,7 @@ use super::{
         CLOUD_INIT, CPUS, DISKS, HARDWARE, NETWORK, OPTIONS, RAM,
     },
     schema::{
-        Schema, Support,
+        Row, Schema, Support,
         Values::{Any, Boolean, Decimal, False, Form, Integer, OneOf, Other, Range, True},
         ignored, implemented, options, rejected,
     },
@@ -19,6 +19,15 @@ use super::{
 };
 use crate::guest::values;
 
+/// A row that containers have too.
+pub(super) const HOOKSCRIPT: Row = implemented(
+    "hookscript",
+    Form("STORAGE:snippets/NAME", |text| crate::guest::volume::snippet(text).is_some()),
+    "a program that is called before and after each start and stop",
+)
+.set_by(Host, OPTIONS)
+.applies(AtOnce);
+
 /// The configuration of a VM.
 pub static VM: Schema = Schema {
     unknown: Support::Ignored,
@@ -27,7 +36,7 @@ pub static VM: Schema = Schema {
         // Identity and life cycle
         implemented("name", Any, "the name in lists and for QEMU").set_by(User, OPTIONS).applies(AtOnce).parser(parse::dns_name),
         implemented("description tags", Any, "stored and shown").set_by(UserText, OPTIONS).applies(AtOnce),
-implemented("meta", Any, "stored and shown").set_by(UserText, OPTIONS),
+        implemented("meta", Any, "the time and QEMU version of the creation, and the DNS settings behind cloud-init's instance ID").set_by(UserText, OPTIONS),
         implemented(
             "ostype",
             OneOf("other l24 l26 solaris wxp w2k w2k3 w2k8 wvista win7 win8 win10 win11"),
@@ -42,11 +51,7 @@ implemented("meta", Any, "stored and shown").set_by(UserText, OPTIONS),
         implemented("migrate_speed", Decimal, "the speed limit of a live migration").set_by(User, OPTIONS).applies(AtOnce).bounds(0, 1 << 30, "MB/s"),
 implemented("migrate_downtime", Decimal, "the longest pause of a live migration, in seconds").set_by(User, OPTIONS).applies(AtOnce).parser(parse::downtime),
         implemented("args", Any, "appended to QEMU's command line").set_by(Host, OPTIONS),
-        implemented(
-            "hookscript",
-            Form("STORAGE:snippets/NAME", |text| crate::guest::volume::snippet(text).is_some()),
-            "a program that is called before and after each start and stop",
-        ).set_by(Host, OPTIONS).applies(AtOnce),
+        HOOKSCRIPT,
         implemented("autostart", False, "the default").set_by(User, OPTIONS),
         ignored("autostart", True, "use onboot"),
         implemented("freeze", Boolean, "the VM starts paused").set_by(User, OPTIONS).default("0"),
@@ -75,7 +80,7 @@ implemented("migrate_downtime", Decimal, "the longest pause of a live migration,
         implemented("cores sockets", Integer, "the CPU topology").set_by(User, CPUS).default("1").bounds(1, 512, "CPUs"),
         implemented("smp", Integer, "the older name of sockets").set_by(User, OPTIONS),
         implemented("vcpus", Range(1, 4096), "the CPUs that are online, at most sockets times cores").set_by(User, CPUS),
-        options("cpu", Some("cputype"), &CPU).set_by(User, CPUS),
+        options("cpu", Some("cputype"), &CPU).set_by(User, CPUS).initial("x86-64-v2-AES"),
         implemented(
             "cpulimit",
             Form("0 to 128", |text| text.parse().is_ok_and(|cpus: f64| (0.0..=128.0).contains(&cpus))),
@@ -119,7 +124,7 @@ implemented("tdf", Boolean, "corrects the clock's drift; on for Windows").set_by
             "scsihw",
             OneOf("lsi lsi53c810 megasas pvscsi virtio-scsi-pci virtio-scsi-single"),
             "the SCSI controller; virtio-scsi-single gives each disk its own",
-        ).set_by(User, HARDWARE).default("lsi"),
+        ).set_by(User, HARDWARE).default("lsi").initial("virtio-scsi-single"),
         implemented("unused[256]", Any, "a detached volume").set_by(UserText, DISKS).applies(AtOnce).parser(parse::volume),
         rejected("cdrom", Any, "the VM would have no such drive; use 'ide2: VOLUME,media=cdrom'").set_by(Root, OPTIONS),
         options("net[32]", Some("model"), &NIC).set_by(User, NETWORK).applies(Live).parser(parse::nic),

@@ -33,18 +33,22 @@ pub(super) static STARTUP: Schema = lenient(&[
 
 pub(super) static EFI_DISK: Schema = strict(&[
     implemented("file", Any, "a volume, or STORAGE:1 for a new one").open(UserText),
-implemented("volume", Any, "a volume, or STORAGE:1 for a new one"),
-    implemented("format", OneOf("raw qcow2"), "the format of a new volume; must match an existing one").open(User),
+    implemented("volume", Any, "a volume, or STORAGE:1 for a new one"),
+    implemented("format", OneOf("raw qcow2"), "the format of a new volume; must match an existing one")
+        .open(User),
     implemented(
         "efitype",
         OneOf("2m 4m"),
-        "the firmware build; the default is 2m, but a new disk gets 4m on a node without that build; Secure Boot needs 4m",
-    ).open(User),
+        "the firmware build; a new disk gets 4m, and a line without it means 2m; Secure Boot needs 4m",
+    )
+    .open(User)
+    .initial("4m"),
     implemented(
         "pre-enrolled-keys",
         Boolean,
         "a new 4m volume has Secure Boot on, with Debian's and Microsoft's keys",
-    ).open(User),
+    )
+    .open(User),
     implemented("import-from", Any, "with STORAGE:0, the image file or volume that fills the new volume"),
     implemented("size ms-cert", Any, "stored and shown").open(User),
 ]);

@@ -12,6 +12,8 @@ export interface Row {
   /** The property whose name may be left out. */
   unnamed?: string;
   fallback?: string;
+  /** The value that a guest gets if it is created without the key. */
+  initial?: string;
   min?: number;
   max?: number;
   /** `flag` or `text`, if users can set the key with a single input. */

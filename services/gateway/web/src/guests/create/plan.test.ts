@@ -24,7 +24,7 @@ test("a cloud image is imported, and gets DHCP unless it has no NIC", () => {
 
 test("Windows 11 gets Secure Boot, a TPM and devices that its installer knows", () => {
   const config = vmConfig({ ...VM, ...place, ...presetOf("win11"), source: "empty" }, "");
-  assert.equal(config.efidisk0, "nas:1,efitype=4m,pre-enrolled-keys=1");
+  assert.equal(config.efidisk0, "nas:1,pre-enrolled-keys=1");
   assert.deepEqual([config.tpmstate0, config.sata0], ["nas:1,version=v2.0", "nas:64,discard=on"]);
   assert.match(config.net0, /^e1000e,/);
 });
@@ -37,9 +37,14 @@ test("a clone keeps the template's cloud-init values unless they are filled in",
   assert.equal(ipconfig("dhcp"), "ip=dhcp,ip6=auto");
 });
 
-test("a container is unprivileged, and a comma cannot add a property", () => {
+test("the forms leave the initial values of the settings table to the node", () => {
+  const vm = vmConfig({ ...VM, ...place, source: "empty" }, "");
+  assert.deepEqual([vm.cpu, vm.scsihw], ["", undefined]);
+  assert.equal(containerConfig({ ...CONTAINER, ...place }).unprivileged, undefined);
+});
+
+test("a comma cannot add a property to a container's NIC", () => {
   const config = containerConfig({ ...CONTAINER, ...place, address: "192.0.2.5/24", gateway: "192.0.2.1" });
-  assert.equal(config.unprivileged, "1");
   assert.equal(config.net0, "name=eth0,ip=192.0.2.5/24,gw=192.0.2.1,bridge=vmbr0,firewall=1");
   assert.throws(() => containerConfig({ ...CONTAINER, ...place, vlan: "5,trunks=1-9" }), /comma/);
 });

@@ -1,6 +1,7 @@
 /** Turns the values of the creation forms into configurations. */
 import { checkGateway, checkIpv4, checkKeys, checkName, checkTags, tagsOf } from "../config/checks.js";
 import { type Change, encodeKeys, withChanges } from "../config/model.js";
+import { rowOf } from "../config/table.js";
 
 /** The choice of `bridge` for a NIC with user-mode networking. No interface name has a colon. */
 export const NAT = ":nat";
@@ -77,7 +78,7 @@ export const VM = {
   ...LINUX,
   source: "iso" as Source,
   ostype: "l26",
-  cpu: "x86-64-v2-AES",
+  cpu: "",
   template: "",
   copy: "",
   user: "",
@@ -86,8 +87,11 @@ export const VM = {
 /** The values of the VM form. */
 export type Vm = typeof VM;
 
+/** The CPU type that a node gives to a new VM without one. */
+export const INITIAL_CPU = rowOf(false, "cpu")?.initial ?? "";
+
 /** The CPU type of a new VM. The default is raised to the level of x86-64 that its image needs. */
-export const cpuFor = (chosen: string, needed = "") => (chosen === VM.cpu && needed > chosen ? needed : chosen);
+export const cpuFor = (chosen: string, needed = "") => (chosen.trim() === "" && needed > INITIAL_CPU ? needed : chosen);
 
 const isStatic = (values: Common) => !["", "dhcp"].includes(values.address.trim());
 
@@ -149,7 +153,6 @@ export function vmConfig(values: Vm, format: string): Change {
     memory: values.memory,
     cpu: withChanges("cpu", "", { cputype: values.cpu.trim() }),
     machine: values.machine === "pc" ? "" : values.machine,
-    scsihw: "virtio-scsi-single",
     [disk]: withChanges(disk, "", { file, format, discard: "on", "import-from": isCloud ? image : "" }),
     net0,
     serial0: values.serial ? "socket" : "",
@@ -157,12 +160,7 @@ export function vmConfig(values: Vm, format: string): Change {
     tpmstate0: values.tpm ? `${storage}:1,version=v2.0` : "",
     ...(values.bios === "ovmf" && {
       bios: "ovmf",
-      efidisk0: withChanges("efidisk0", "", {
-        file: `${storage}:1`,
-        format,
-        efitype: "4m",
-        "pre-enrolled-keys": secureBoot,
-      }),
+      efidisk0: withChanges("efidisk0", "", { file: `${storage}:1`, format, "pre-enrolled-keys": secureBoot }),
     }),
     ...(isCloud
       ? {
@@ -183,7 +181,6 @@ export const CONTAINER = { ...COMMON, swap: "512", nesting: true, nameserver: ""
 export const containerConfig = (values: typeof CONTAINER): Change => ({
   ...optionsOf(values),
   hostname: values.name.trim(),
-  unprivileged: "1",
   features: values.nesting ? "nesting=1" : "",
   cores: values.cores,
   memory: values.memory,

@@ -29,7 +29,7 @@ import { UploadButton } from "../config/upload.js";
 import { DOWNLOADING, type Offer, useOffers, withDownload } from "./catalog.js";
 import { Access, AutoSelect, Extras, Identity, ImageSelect, Launch, Placement, Resources } from "./fields.js";
 import { type CreateProps, draftOf, once, RUNNING, useOutcome } from "./outcome.js";
-import { cpuFor, presetOf, problemsOf, type Source, VM, type Vm } from "./plan.js";
+import { cpuFor, INITIAL_CPU, presetOf, problemsOf, type Source, VM, type Vm } from "./plan.js";
 import { CREATE_ERRORS, createVm, fieldOf } from "./submit.js";
 
 const SOURCES: { value: Source; label: string }[] = [
@@ -94,7 +94,7 @@ function HardwareFields({ form }: { form: FormState<Vm> }) {
       <FieldRow>
         <SelectField form={form} name="bios" label="Firmware" options={FIRMWARES} />
         <SelectField form={form} name="machine" label="Machine" options={MACHINES} />
-        <TextField form={form} name="cpu" label="CPU type" suggestions={CPU_TYPES} placeholder="Default (kvm64)" />
+        <TextField form={form} name="cpu" label="CPU type" suggestions={CPU_TYPES} placeholder={`Default (${INITIAL_CPU})`} />
       </FieldRow>
       <FieldRow>
         <SelectField form={form} name="bus" label="Disk bus" options={BUSES} />

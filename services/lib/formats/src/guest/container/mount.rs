@@ -15,6 +15,13 @@ use crate::{
 
 /// The key of the root file system.
 pub const ROOTFS: &str = "rootfs";
+
+/// The initial value of [`ROOTFS`], on another storage.
+#[must_use]
+pub fn initial_rootfs(storage: &str) -> String {
+    let initial = crate::settings::CONTAINER.policy(ROOTFS).initial.and_then(|value| value.split_once(':'));
+    format!("{storage}:{}", initial.expect("the table has STORAGE:SIZE for rootfs").1)
+}
 /// The values of `mountoptions` that have an effect. Others, such as `bind`, could reach the host.
 const MOUNT_OPTIONS: [&str; 6] = ["discard", "lazytime", "noatime", "nodev", "noexec", "nosuid"];
 

@@ -1,5 +1,9 @@
 //! Creating, restoring, cloning and destroying guests, and making templates.
 
+use quorate_formats::{
+    guest::container::{ROOTFS, initial_rootfs},
+    settings,
+};
 use quorate_proto::guest::v1::{
     CloneContainerRequest, CloneGuestRequest, CloneMode, ConfigEntry, ContainerCredentials,
     ConvertToTemplateRequest, CreateRequest, DestroyRequest, GetFeaturesRequest, GuestSetup,
@@ -128,10 +132,11 @@ async fn create_container(c: Context) -> Result<Value> {
         };
         return task(&c, "ContainerService/RestoreContainer", request).await;
     }
-    let defaults =
-        [("rootfs", format!("{}:4", c.str("storage").unwrap_or("local"))), ("unprivileged", "1".to_owned())];
-    for (key, value) in defaults {
+    // guestd adds these too, but knows no `storage`.
+    for (key, value) in settings::CONTAINER.initial_values() {
         if entries.iter().all(|entry| entry.key != key) {
+            let storage = c.str("storage").filter(|_| key == ROOTFS);
+            let value = storage.map_or_else(|| value.to_owned(), initial_rootfs);
             entries.push(ConfigEntry { key: key.to_owned(), value });
         }
     }
