@@ -231,6 +231,8 @@ async fn mount_points_follow_a_container_through_snapshot_clone_backup_and_migra
         read(node, "102").await + &sh(node, "102", "hostname; cat /etc/machine-id").await,
         "new\nnew\nweb\ncopy\n"
     );
+    let key = async |vmid| sh(node, vmid, "cat /etc/ssh/ssh_host_ed25519_key").await;
+    assert_ne!(key("101").await, key("102").await);
     pct(node, &words("stop 102")).await;
 
     // The archive has the layout of Proxmox VE, and the IDs that the container sees.

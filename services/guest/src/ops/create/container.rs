@@ -139,8 +139,7 @@ fn fill(stage: &Stage, mut config: VmConfig, plan: &Plan, mut throttle: Throttle
     if !detected.is_empty() && config.get("ostype") != Some("unmanaged") {
         config.set("ostype", detected);
     }
-    let comment = format!("root@{}", setup::hostname(stage.vmid, &config));
-    setup::at_creation(&mut files, &config, &plan.credentials, |kind| host_key(stage, kind, &comment))
+    setup::at_creation(&mut files, &config, &plan.credentials, |kind| host_key(stage, &config, kind))
         .map_err(Error::container(stage.vmid, "template"))?;
     // Each start repeats this and reports its problems, but it cannot write to a read-only root.
     setup::at_start(&mut files, stage.vmid, &config, &plan.node);
@@ -148,10 +147,11 @@ fn fill(stage: &Stage, mut config: VmConfig, plan: &Plan, mut throttle: Throttle
 }
 
 /// Generates an SSH host key in the stage's tmpfs, and returns its private and its public part.
-fn host_key(stage: &Stage, kind: &str, comment: &str) -> Result<(String, String), String> {
+pub(crate) fn host_key(stage: &Stage, config: &VmConfig, kind: &str) -> Result<(String, String), String> {
+    let comment = format!("root@{}", setup::hostname(stage.vmid, config));
     let path = stage.directory.join(kind);
     let mut command = Command::new("ssh-keygen");
-    stage::run(command.args(["-q", "-t", kind, "-N", "", "-C", comment, "-f"]).arg(&path)).map_err(
+    stage::run(command.args(["-q", "-t", kind, "-N", "", "-C", &comment, "-f"]).arg(&path)).map_err(
         |why| format!("cannot generate SSH host keys: {why}; is the package openssh-client installed?"),
     )?;
     let read =

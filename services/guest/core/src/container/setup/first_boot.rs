@@ -1,8 +1,23 @@
-//! What is written into a container once, when it is created from a template.
+//! What is written into a container once, when it is created from a template or cloned.
 
-use quorate_formats::guest::VmConfig;
+use quorate_formats::guest::{VmConfig, container::Interface};
 
 use super::{Distribution, Files, RootFs, joined, with_block};
+
+const DBUS_MACHINE_ID: &str = "/var/lib/dbus/machine-id";
+/// The types of SSH host keys.
+const KEY_TYPES: [&str; 3] = ["rsa", "ecdsa", "ed25519"];
+/// Files that identify a machine, and that their programs generate again or do without.
+const REGENERATED: [&str; 8] = [
+    "/etc/ssh/ssh_host_dsa_key",
+    "/etc/ssh/ssh_host_dsa_key.pub",
+    "/var/lib/NetworkManager/secret_key",
+    "/var/lib/dhcp/dhclient.leases",
+    "/var/lib/dhcpcd/duid",
+    "/var/lib/dhcpcd/secret",
+    "/var/lib/systemd/random-seed",
+    "/var/lib/wicked/duid.xml",
+];
 
 /// The credentials of a container's root user.
 #[derive(Debug, Clone, Default)]
@@ -39,8 +54,7 @@ pub fn check_public_keys(text: &str) -> Result<Vec<String>, String> {
     checked.collect()
 }
 
-/// Gives a new container its credentials and an identity of its own. `host_key` generates the private and the public SSH key of a
-/// type.
+/// Gives a new container its credentials and an [identity of its own](renew_identity).
 ///
 /// # Errors
 /// A file cannot be written, or the container cannot have the credentials.
@@ -48,7 +62,7 @@ pub fn at_creation(
     root: &mut dyn RootFs,
     config: &VmConfig,
     credentials: &Credentials,
-    mut host_key: impl FnMut(&str) -> Result<(String, String), String>,
+    host_key: impl FnMut(&str) -> Result<(String, String), String>,
 ) -> Result<(), String> {
     let distribution = Distribution::detect(root);
     if !distribution.is_managed(config) {
@@ -59,7 +73,7 @@ pub fn at_creation(
         }
         return Ok(());
     }
-    reset_machine_id(root, config)?;
+    renew_identity(root, config, host_key)?;
     let mut files = Files(root);
     write_password(&mut files, credentials.password_hash.as_deref())?;
     if !credentials.public_keys.is_empty() {
@@ -69,33 +83,53 @@ pub fn at_creation(
         let text = with_block(&files.read(PATH)?, &credentials.public_keys);
         files.write(PATH, &text, 0o600)?;
     }
-    if files.exists("/etc/ssh") {
-        // Every container of a template would otherwise have the same keys.
-        for path in ["/etc/ssh/ssh_host_dsa_key", "/etc/ssh/ssh_host_dsa_key.pub"] {
-            files.remove(path)?;
-        }
-        for kind in ["rsa", "ecdsa", "ed25519"] {
-            let (private, public) = host_key(kind)?;
-            files.write(&format!("/etc/ssh/ssh_host_{kind}_key"), &private, 0o600)?;
-            files.write(&format!("/etc/ssh/ssh_host_{kind}_key.pub"), &public, 0o644)?;
-        }
-    }
     adjust_template(&mut files, &distribution)
 }
 
-/// Makes the container generate a machine ID at its next boot. Two with the same ID would get the same DHCP lease.
+/// Gives a new container or a clone an identity of its own. With that of its source, it could pose as that container, and would
+/// get the same DHCP lease. `host_key` generates the private and the public SSH key of a type.
 ///
 /// # Errors
-/// A file cannot be written.
-pub fn reset_machine_id(root: &mut dyn RootFs, config: &VmConfig) -> Result<(), String> {
-    if !Distribution::detect(root).is_managed(config) || !root.exists("/etc/machine-id") {
+/// A file cannot be written, or a key cannot be generated.
+pub fn renew_identity(
+    root: &mut dyn RootFs,
+    config: &VmConfig,
+    mut host_key: impl FnMut(&str) -> Result<(String, String), String>,
+) -> Result<(), String> {
+    let distribution = Distribution::detect(root);
+    if !distribution.is_managed(config) {
         return Ok(());
     }
     let mut files = Files(root);
-    // Without the file, systemd would ask questions on the console.
-    files.write("/etc/machine-id", "", 0o444)?;
-    if files.exists("/var/lib/dbus/machine-id") {
-        files.symlink("/var/lib/dbus/machine-id", "/etc/machine-id")?;
+    if files.exists("/etc/machine-id") {
+        // Without the file, systemd would ask questions on the console.
+        files.write("/etc/machine-id", "", 0o444)?;
+        if files.exists(DBUS_MACHINE_ID) {
+            files.symlink(DBUS_MACHINE_ID, "/etc/machine-id")?;
+        }
+    } else {
+        files.remove(DBUS_MACHINE_ID)?;
+    }
+    let leases = Interface::all(config).unwrap_or_default().into_iter().flat_map(|nic| {
+        ["dhclient", "dhclient6"].map(|client| format!("/var/lib/dhcp/{client}.{}.leases", nic.name()))
+    });
+    // Only Alpine's service generates the missing keys of Dropbear.
+    let dropbear = KEY_TYPES.iter().filter(|_| distribution.ostype == "alpine");
+    let dropbear = dropbear.map(|kind| format!("/etc/dropbear/dropbear_{kind}_host_key"));
+    for path in REGENERATED.map(str::to_owned).into_iter().chain(leases).chain(dropbear) {
+        if files.exists(&path) {
+            files.remove(&path)?;
+        }
+    }
+    if files.exists("/etc/ssh") {
+        for kind in KEY_TYPES {
+            let path = format!("/etc/ssh/ssh_host_{kind}_key");
+            if !files.is_protected(&path) {
+                let (private, public) = host_key(kind)?;
+                files.write(&path, &private, 0o600)?;
+                files.write(&format!("{path}.pub"), &public, 0o644)?;
+            }
+        }
     }
     Ok(())
 }

@@ -29,7 +29,7 @@ use quorate_types::Vmid;
 
 pub use self::{
     distribution::{Distribution, has_systemd},
-    first_boot::{Credentials, at_creation, check_public_keys, reset_machine_id},
+    first_boot::{Credentials, at_creation, check_public_keys, renew_identity},
 };
 
 const BEGIN: &str = "# --- BEGIN PVE ---";

@@ -233,6 +233,38 @@ fn a_new_container_has_credentials_and_an_identity_of_its_own() {
     assert!(check_public_keys(&format!("{KEY}\n-----BEGIN")).unwrap_err().starts_with("line 2 "));
 }
 
+#[test]
+fn a_clone_keeps_its_data_and_credentials_but_nothing_that_identifies_its_source() {
+    let kept = [
+        ("/etc/shadow", "root:old:0:0:99999:7:::\n"),
+        ("/etc/ssh/.pve-ignore.ssh_host_ecdsa_key", ""),
+        ("/etc/ssh/ssh_host_ecdsa_key", "own"),
+        ("/etc/ssh/ssh_host_ecdsa_key.pub", "own"),
+        ("/root/.ssh/authorized_keys", KEY),
+    ];
+    let identity = [
+        "/etc/dropbear/dropbear_ed25519_host_key",
+        "/etc/ssh/ssh_host_dsa_key",
+        "/etc/ssh/ssh_host_ed25519_key",
+        "/etc/ssh/ssh_host_rsa_key.pub",
+        "/var/lib/dbus/machine-id",
+        "/var/lib/dhcp/dhclient.lan.leases",
+        "/var/lib/dhcpcd/duid",
+        "/var/lib/systemd/random-seed",
+    ];
+    let files = [&kept[..], &identity.map(|path| (path, "source"))].concat();
+    let host_key = |kind: &str| Ok((format!("private {kind}"), format!("public {kind}")));
+    let mut root = Memory::new("ID=alpine", &files);
+
+    renew_identity(&mut root, &parse("ostype: unmanaged\n"), host_key).unwrap();
+    assert!(files.iter().all(|(path, text)| root.0[*path] == *text));
+    renew_identity(&mut root, &parse("net0: name=lan,ip=dhcp\n"), host_key).unwrap();
+
+    assert!(root.0.values().all(|text| text != "source"), "{:?}", root.0);
+    assert!(kept.iter().all(|(path, text)| root.0[*path] == *text), "{:?}", root.0);
+    assert_eq!(root.0["/etc/ssh/ssh_host_ed25519_key"], "private ed25519");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(25), ..ProptestConfig::default() })]
 

@@ -16,6 +16,7 @@ use crate::{
     error::Error,
     ops::{
         configure::container::renew_mac_addresses,
+        create::container::host_key,
         disk::files::copy_files,
         snapshot::{self, container::unsupported, native::has_native_snapshot},
     },
@@ -87,8 +88,9 @@ pub(super) async fn copy(
         copy_files(guests, task, from, new).await?;
     }
     let ids = IdMap::of(&config).map_err(Error::setting(vmid))?;
-    let config = stage::with_mounted(&guests.storages, new_vmid, &new_volumes[..1], ids, move |stage| {
-        setup::reset_machine_id(&mut stage.files()?, &config).map_err(Error::container(new_vmid, ROOTFS))?;
+    let config = stage::with_mounted(&guests.storages, new_vmid, &new_volumes, ids, move |stage| {
+        setup::renew_identity(&mut stage.files()?, &config, |kind| host_key(stage, &config, kind))
+            .map_err(Error::container(new_vmid, ROOTFS))?;
         stage.sync()?;
         Ok::<_, Error>(config)
     });
