@@ -57,10 +57,11 @@ pub(crate) fn volume_of(snapshot: &VmConfig) -> Option<VolumeId> {
     volume.name().starts_with(&format!("vm-{}-memory-", volume.owner()?)).then_some(volume)
 }
 
-/// Whether a snapshot's `vmstate` is a volume that Proxmox VE has filled, in a format that only its own QEMU reads.
+/// Whether a snapshot's `vmstate` is a volume that Proxmox VE has filled, in a format that only its own QEMU reads. That
+/// volume is raw on every storage.
 pub(super) fn is_foreign(snapshot: &VmConfig) -> bool {
     let volume = snapshot.get("vmstate").and_then(|text| text.parse::<VolumeId>().ok());
-    volume.is_some_and(|volume| !volume.is_file()) && volume_of(snapshot).is_none()
+    volume.is_some_and(|volume| volume.format() != Format::Qcow2) && volume_of(snapshot).is_none()
 }
 
 /// Allocates and formats the volume, and returns its block node.

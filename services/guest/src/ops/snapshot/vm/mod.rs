@@ -480,7 +480,7 @@ pub(super) async fn resume(
 pub(crate) fn cold_start_warning(phase: Phase, config: &VmConfig) -> Option<String> {
     // The other operations that restart a guest do so without a commit.
     let name = config.get("parent").filter(|_| phase == Phase::Committed)?;
-    config.snapshot(name)?.get("vmstate").is_some().then(|| {
+    has_memory(&config.snapshot(name)?).then(|| {
         format!("it has booted without the memory of snapshot '{name}', as the rollback was interrupted; repeat it to load the memory")
     })
 }
@@ -563,6 +563,19 @@ async fn await_job(vm: &Vm, command: &str, mut arguments: Value) -> Result<(), E
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn memory_that_proxmox_ve_has_saved_is_not_loaded_from_any_storage() {
+        for (volume, is_loaded) in [
+            ("local:100/vm-100-state-s.raw", false),
+            ("thin:vm-100-state-s", false),
+            ("local:100/vm-100-disk-0.qcow2", true),
+            ("thin:vm-100-memory-s", true),
+        ] {
+            let snapshot = VmConfig::parse(format!("vmstate: {volume}\n").as_bytes()).unwrap();
+            assert_eq!(has_memory(&snapshot), is_loaded, "{volume}");
+        }
+    }
 
     #[test]
     fn only_the_start_after_a_committed_rollback_with_memory_warns() {
