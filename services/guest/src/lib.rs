@@ -185,6 +185,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("usage", guestd_usage::run(monitor, ended.clone()));
     tasks.spawn("balloons", guestd_qemu::balloon::run(guests.vms.clone(), ended.clone()));
     tasks.spawn("storages", storage_status::monitor(guests.clone(), ended.clone()));
+    tasks.spawn("cloud-init", ops::cloud_init::instance_id::pin_existing(guests.clone(), ended.clone()));
     tasks.spawn("volumes", guests.volumes.clone().close_idle(ended.clone()));
     // After a boot, only `onboot` and `startup` decide which guests start.
     if onboot::is_pending(&guests) {

@@ -8,12 +8,14 @@
 //! | `cloud_config.rs` | user data, and the network data of NoCloud |
 //! | `config_drive.rs` | the network and meta data of OpenStack's config drive |
 //! | `opennebula.rs` | `context.sh` |
+//! | `pinned_dns.rs` | the DNS settings that keep the ID the same on all nodes |
 //!
 //! Sources: qm.conf(5); cloud-init's documentation of its data sources.
 
 mod cloud_config;
 mod config_drive;
 mod opennebula;
+pub mod pinned_dns;
 #[cfg(test)]
 mod tests;
 
@@ -114,9 +116,11 @@ impl Data {
         let network_json = (!is_nocloud && !instance.is_windows && snippets.network.is_none())
             .then(|| config_drive::network_json(&instance).into_bytes());
         let network_data = if is_nocloud { cloud_config::network_data } else { config_drive::interfaces };
-        let network = snippets.network.unwrap_or_else(|| network_data(&instance).into_bytes());
-        let id = data_encoding::HEXLOWER
-            .encode(&Sha1::new().chain_update(&user).chain_update(&network).finalize());
+        let pinned = Instance::of(vmid, config, pinned_dns::read(config).as_ref().unwrap_or(host))?;
+        let [network, hashed] = [&instance, &pinned]
+            .map(|instance| snippets.network.clone().unwrap_or_else(|| network_data(instance).into_bytes()));
+        let id =
+            data_encoding::HEXLOWER.encode(&Sha1::new().chain_update(&user).chain_update(&hashed).finalize());
         let (meta, vendor) = if is_nocloud {
             (format!("instance-id: {id}\n"), "")
         } else {

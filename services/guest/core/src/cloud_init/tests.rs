@@ -33,6 +33,39 @@ fn files(text: &str) -> Vec<String> {
 }
 
 #[test]
+fn the_instance_id_stays_what_it_was_when_the_dns_settings_of_the_node_change() {
+    let hosts = [
+        "nameserver 192.0.2.53\nnameserver fe80::1%eth0\nsearch a.example b.example\n",
+        "",
+        "nameserver 192.0.2.9\n",
+    ]
+    .map(Resolver::parse);
+    for (first, more) in
+        hosts.iter().zip(["meta: creation-qemu=8.1.5,ctime=1\n", "", "citype: configdrive2\n"])
+    {
+        let text = format!(
+            "ide2: local:100/vm-100-cloudinit.raw,media=cdrom\nipconfig0: ip=192.0.2.5/24\nnet0: virtio=BC:24:11:00:00:01\n{more}"
+        );
+        let on = |config: &VmConfig, host| {
+            Data::new(100.try_into().unwrap(), config, host, Snippets::default()).unwrap()
+        };
+        let unpinned = VmConfig::parse(text.as_bytes()).unwrap();
+        let mut config = unpinned.clone();
+        assert!(pinned_dns::record(&mut config, first));
+        let mut config = VmConfig::parse(config.to_string().as_bytes()).unwrap();
+        assert!(config.get("meta").unwrap().starts_with(unpinned.get("meta").unwrap_or_default()));
+        for host in &hosts {
+            assert!(!pinned_dns::record(&mut config, host));
+            assert_eq!(on(&config, host).meta, on(&unpinned, first).meta);
+            assert_eq!(on(&config, host).network, on(&unpinned, host).network);
+        }
+        config.set("nameserver", "192.0.2.1");
+        assert_ne!(on(&config, first).meta, on(&unpinned, first).meta);
+    }
+    assert!(!pinned_dns::record(&mut VmConfig::default(), &hosts[0]));
+}
+
+#[test]
 fn nocloud_data_has_the_layout_on_which_the_instance_id_depends() {
     let user = "\
 #cloud-config

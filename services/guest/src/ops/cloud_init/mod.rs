@@ -4,6 +4,7 @@
 //! deleted once no line refers to it.
 
 mod image;
+pub(crate) mod instance_id;
 
 use std::{collections::BTreeSet, io::Read as _};
 
@@ -224,6 +225,7 @@ async fn replace_cloud_init_medium(guests: &Guests, vmid: Vmid, config: &mut VmC
         };
         return Err(Error::setting(vmid)(KeyError::new("cloudinit", reason)));
     };
+    instance_id::pin(guests, config);
     generate_cloud_init(guests, vmid, config).await?;
     if let Some(vm) = guests.vm(vmid) {
         let key = slot.to_string();

@@ -130,7 +130,8 @@ pub(crate) async fn start_holding_lock(
         return Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() });
     }
     let is_applied = !options.keeps_pending && apply_supported_pending(&mut loaded.config);
-    let is_changed = is_applied | pending::clear(&mut loaded.config);
+    let is_pinned = cloud_init::instance_id::pin(guests, &mut loaded.config);
+    let is_changed = is_applied | is_pinned | pending::clear(&mut loaded.config);
     let changed = is_changed.then(|| loaded.config.to_string());
     let detached =
         changed.as_ref().map(|text| cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes()));

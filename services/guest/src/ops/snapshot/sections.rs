@@ -1,6 +1,6 @@
 //! Snapshots in a configuration: each is a section with the settings that were in effect.
 
-use guest_core::{archive::config::renew_generation, command_line::Running};
+use guest_core::{archive::config::renew_generation, cloud_init::pinned_dns, command_line::Running};
 use quorate_formats::guest::{VmConfig, cloud_init, references, state_disk::TPM_COPY};
 use quorate_proto::guest::v1::Snapshot;
 use quorate_types::Vmid;
@@ -59,6 +59,9 @@ pub(crate) fn rolled_back(now: &VmConfig, name: &str, snapshot: &VmConfig) -> Vm
     let mut config = now.back_to(snapshot);
     SNAPSHOT_KEYS.iter().chain(&Running::KEYS).for_each(|key| drop(config.remove(key)));
     renew_generation(&mut config, rand::random());
+    if let Some(dns) = pinned_dns::read(now) {
+        pinned_dns::record(&mut config, &dns);
+    }
     cloud_init::pending::record(now, &mut config);
     // The description of a snapshot is not that of its guest.
     config.set("description", now.get("description").unwrap_or_default());
