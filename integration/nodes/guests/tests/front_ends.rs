@@ -116,7 +116,7 @@ const COPY_STEPS: Steps = &[
 ];
 
 const CONTAINER_STEPS: Steps = &[
-    (Step::Create, Ok("rootfs: local:ID/vm-ID-disk-0.raw")),
+    (Step::Create, Ok("rootfs: local:ID/vm-ID-disk-0.raw,size=17M\nunprivileged: 1")),
     (Step::Set("--memory 48"), Ok("memory: 48")),
     (Step::Clone, Ok("rootfs: local:NEW/vm-NEW-disk-0.raw")),
     (Step::Destroy, Ok("0 volumes")),
