@@ -186,7 +186,9 @@ async fn linked_and_full_clones_of_a_template_run_on_any_node() {
     let lab = cluster().await;
     let (node, other) = (lab.node(1), lab.node(2));
     create(node, "900", &["--net0", "virtio", "--ide2", "local:cloudinit"]).await;
-    qm_line(node, "set 900 --efidisk0 local:1,efitype=4m --tpmstate0 local:1,version=v2.0").await;
+    qm_line(node, "set 900 --efidisk0 local:1 --tpmstate0 local:1").await;
+    assert!(setting(node, "900", "efidisk0").await.contains("efitype=4m"));
+    assert!(setting(node, "900", "tpmstate0").await.contains("version=v2.0"));
     let error = refused_line(node, "clone 900 --full 0", "FIELD_INVALID").await;
     assert!(error.contains("qm template 900"), "{error}");
     qm_line(node, &format!("set 900 --name {}", "n".repeat(63))).await;

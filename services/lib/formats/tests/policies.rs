@@ -84,6 +84,7 @@ fn each_initial_value_is_one_that_users_may_set() {
     let vm: Vec<_> = VM.initial_values().collect();
     assert_eq!(vm, [("cpu", "x86-64-v2-AES"), ("scsihw", "virtio-scsi-single")]);
     assert_eq!(Vec::from_iter(VM.initial_options("efidisk0")), [("efitype", "4m")]);
+    assert_eq!(Vec::from_iter(VM.initial_options("tpmstate0")), [("version", "v2.0")]);
     assert_eq!(Vec::from_iter(CONTAINER.initial_values()), [("unprivileged", "1"), ("rootfs", "local:4")]);
     for kind in GuestKind::ALL {
         for (key, value) in schema(kind).initial_values() {

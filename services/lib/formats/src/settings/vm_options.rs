@@ -59,7 +59,13 @@ pub(super) static TPM_STATE: Schema = strict(&[
     implemented("format", OneOf("raw"), "the default").open(User),
     rejected("format", Other, "the VM would have no TPM, since swtpm reads only raw volumes").open(User),
     implemented("import-from", Any, "with STORAGE:0, the image file or volume that fills the new volume"),
-    implemented("version", OneOf("v1.2 v2.0"), "the default is v1.2; it cannot be changed later").open(User),
+    implemented(
+        "version",
+        OneOf("v1.2 v2.0"),
+        "a new volume gets v2.0, and a line without it means v1.2; it cannot be changed later",
+    )
+    .open(User)
+    .initial("v2.0"),
     implemented("size", Any, "stored and shown").open(User),
 ]);
 

@@ -25,7 +25,7 @@ test("a cloud image is imported, and gets DHCP unless it has no NIC", () => {
 test("Windows 11 gets Secure Boot, a TPM and devices that its installer knows", () => {
   const config = vmConfig({ ...VM, ...place, ...presetOf("win11"), source: "empty" }, "");
   assert.equal(config.efidisk0, "nas:1,pre-enrolled-keys=1");
-  assert.deepEqual([config.tpmstate0, config.sata0], ["nas:1,version=v2.0", "nas:64,discard=on"]);
+  assert.deepEqual([config.tpmstate0, config.sata0], ["nas:1", "nas:64,discard=on"]);
   assert.match(config.net0, /^e1000e,/);
 });
 

@@ -157,7 +157,7 @@ export function vmConfig(values: Vm, format: string): Change {
     net0,
     serial0: values.serial ? "socket" : "",
     agent: values.agent ? "1" : "",
-    tpmstate0: values.tpm ? `${storage}:1,version=v2.0` : "",
+    tpmstate0: values.tpm ? `${storage}:1` : "",
     ...(values.bios === "ovmf" && {
       bios: "ovmf",
       efidisk0: withChanges("efidisk0", "", { file: `${storage}:1`, format, "pre-enrolled-keys": secureBoot }),
