@@ -37,6 +37,16 @@ impl Resolver {
         }
         found
     }
+
+    /// The same without the servers on the host's loopback interface, which a guest cannot reach.
+    #[must_use]
+    pub fn for_guests(&self) -> Self {
+        let mut reachable = self.clone();
+        reachable
+            .nameservers
+            .retain(|server| !server.parse().is_ok_and(|address: IpAddr| address.is_loopback()));
+        reachable
+    }
 }
 
 /// Whether this is an IP address; an IPv6 one may have a zone, as in `fe80::1%eth0`.

@@ -105,7 +105,7 @@ impl Data {
     /// # Errors
     /// [`KeyError`] for an invalid setting.
     pub fn new(vmid: Vmid, config: &VmConfig, host: &Resolver, snippets: Snippets) -> Result<Self, KeyError> {
-        let (layout, instance) = (Layout::of(config)?, Instance::of(vmid, config, host)?);
+        let (layout, instance) = (Layout::of(config)?, Instance::of(vmid, config, &host.for_guests())?);
         if layout == Layout::OpenNebula {
             let user = opennebula::context(&instance).into_bytes();
             let [network, meta, vendor] = [const { Vec::new() }; 3];

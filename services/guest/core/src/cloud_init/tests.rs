@@ -66,6 +66,17 @@ fn the_instance_id_stays_what_it_was_when_the_dns_settings_of_the_node_change() 
 }
 
 #[test]
+fn a_vm_inherits_no_loopback_name_server() {
+    let host = Resolver::parse("nameserver 127.0.0.53\nnameserver ::1\nnameserver 192.0.2.53\n");
+    let data = Data::new(100.try_into().unwrap(), &VmConfig::default(), &host, Snippets::default()).unwrap();
+    let network = String::from_utf8(data.network).unwrap();
+    assert!(
+        network.contains("192.0.2.53") && !network.contains("127.") && !network.contains("::1"),
+        "{network}"
+    );
+}
+
+#[test]
 fn nocloud_data_has_the_layout_on_which_the_instance_id_depends() {
     let user = "\
 #cloud-config

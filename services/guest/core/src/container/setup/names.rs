@@ -19,16 +19,14 @@ impl Dns {
     /// Each list falls back to the node's, whose loopback servers a container cannot reach.
     pub(super) fn of(config: &VmConfig, node: &NodeDefaults) -> Self {
         let entries = |key: &str, inherited: &[String], is_valid: fn(&str) -> bool| -> Vec<String> {
-            let is_loopback =
-                |entry: &str| entry.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
             let all: Vec<&str> = match config.get(key) {
                 Some(own) => keys::list(own).collect(),
-                None => inherited.iter().map(String::as_str).filter(|entry| !is_loopback(entry)).collect(),
+                None => inherited.iter().map(String::as_str).collect(),
             };
             all.into_iter().filter(|entry| is_valid(entry)).map(str::to_owned).collect()
         };
         Self {
-            servers: entries("nameserver", &node.resolver.nameservers, keys::is_address_list),
+            servers: entries("nameserver", &node.resolver.for_guests().nameservers, keys::is_address_list),
             domains: entries("searchdomain", &node.resolver.search, keys::is_domain_list),
         }
     }
