@@ -24,8 +24,8 @@ test("a cloud image is imported, and gets DHCP unless it has no NIC", () => {
 
 test("Windows 11 gets Secure Boot, a TPM and devices that its installer knows", () => {
   const config = vmConfig({ ...VM, ...place, ...presetOf("win11"), source: "empty" }, "");
-  assert.equal(config.efidisk0, "nas:1,pre-enrolled-keys=1");
-  assert.deepEqual([config.tpmstate0, config.sata0], ["nas:1", "nas:64,discard=on"]);
+  assert.equal(config.efidisk0, "nas:1,efitype=4m,pre-enrolled-keys=1");
+  assert.deepEqual([config.tpmstate0, config.sata0], ["nas:1,version=v2.0", "nas:64,discard=on"]);
   assert.match(config.net0, /^e1000e,/);
 });
 
@@ -37,10 +37,10 @@ test("a clone keeps the template's cloud-init values unless they are filled in",
   assert.equal(ipconfig("dhcp"), "ip=dhcp,ip6=auto");
 });
 
-test("the forms leave the initial values of the settings table to the node", () => {
+test("the forms have the initial values of the settings table, and leave the CPU type to the node", () => {
   const vm = vmConfig({ ...VM, ...place, source: "empty" }, "");
-  assert.deepEqual([vm.cpu, vm.scsihw], ["", undefined]);
-  assert.equal(containerConfig({ ...CONTAINER, ...place }).unprivileged, undefined);
+  assert.deepEqual([vm.cpu, vm.scsihw], ["", "virtio-scsi-single"]);
+  assert.equal(containerConfig({ ...CONTAINER, ...place }).unprivileged, "1");
 });
 
 test("a comma cannot add a property to a container's NIC", () => {

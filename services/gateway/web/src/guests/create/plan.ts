@@ -87,8 +87,10 @@ export const VM = {
 /** The values of the VM form. */
 export type Vm = typeof VM;
 
-/** The CPU type that a node gives to a new VM without one. */
-export const INITIAL_CPU = rowOf(false, "cpu")?.initial ?? "";
+const initial = (container: boolean, key: string) => rowOf(container, key)?.initial ?? "";
+
+/** The CPU type that a node gives to a new VM without one. The form leaves that to the node, whose CPU may lack it. */
+export const INITIAL_CPU = initial(false, "cpu");
 
 /** The CPU type of a new VM. The default is raised to the level of x86-64 that its image needs. */
 export const cpuFor = (chosen: string, needed = "") => (chosen.trim() === "" && needed > INITIAL_CPU ? needed : chosen);
@@ -153,14 +155,20 @@ export function vmConfig(values: Vm, format: string): Change {
     memory: values.memory,
     cpu: withChanges("cpu", "", { cputype: values.cpu.trim() }),
     machine: values.machine === "pc" ? "" : values.machine,
+    scsihw: initial(false, "scsihw"),
     [disk]: withChanges(disk, "", { file, format, discard: "on", "import-from": isCloud ? image : "" }),
     net0,
     serial0: values.serial ? "socket" : "",
     agent: values.agent ? "1" : "",
-    tpmstate0: values.tpm ? `${storage}:1` : "",
+    tpmstate0: values.tpm ? `${storage}:1,version=v2.0` : "",
     ...(values.bios === "ovmf" && {
       bios: "ovmf",
-      efidisk0: withChanges("efidisk0", "", { file: `${storage}:1`, format, "pre-enrolled-keys": secureBoot }),
+      efidisk0: withChanges("efidisk0", "", {
+        file: `${storage}:1`,
+        format,
+        efitype: "4m",
+        "pre-enrolled-keys": secureBoot,
+      }),
     }),
     ...(isCloud
       ? {
@@ -181,6 +189,7 @@ export const CONTAINER = { ...COMMON, swap: "512", nesting: true, nameserver: ""
 export const containerConfig = (values: typeof CONTAINER): Change => ({
   ...optionsOf(values),
   hostname: values.name.trim(),
+  unprivileged: initial(true, "unprivileged"),
   features: values.nesting ? "nesting=1" : "",
   cores: values.cores,
   memory: values.memory,

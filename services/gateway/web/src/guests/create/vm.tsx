@@ -94,7 +94,13 @@ function HardwareFields({ form }: { form: FormState<Vm> }) {
       <FieldRow>
         <SelectField form={form} name="bios" label="Firmware" options={FIRMWARES} />
         <SelectField form={form} name="machine" label="Machine" options={MACHINES} />
-        <TextField form={form} name="cpu" label="CPU type" suggestions={CPU_TYPES} placeholder={`Default (${INITIAL_CPU})`} />
+        <TextField
+          form={form}
+          name="cpu"
+          label="CPU type"
+          suggestions={CPU_TYPES}
+          placeholder={`Default (${INITIAL_CPU})`}
+        />
       </FieldRow>
       <FieldRow>
         <SelectField form={form} name="bus" label="Disk bus" options={BUSES} />
