@@ -3,7 +3,7 @@
 import json
 
 from case import Case
-from cluster import PASSWORD, on
+from cluster import LAB, PASSWORD, on
 
 DIALOG = "[role=dialog]"
 
@@ -38,7 +38,12 @@ class Consequences(Case):
 
     def test_several_guests_keep_their_startup_order_and_are_checked_before_a_migration(self):
         page = self.page
-        for vmid, options in ((510, "--startup order=2 --serial0 /dev/ttyS0"), (511, "--startup order=1,up=2")):
+        image = LAB / "nodes/hp1/var/lib/vz/template/iso/only-here.iso"
+        image.parent.mkdir(parents=True, exist_ok=True)
+        image.write_bytes(bytes(2048))
+        self.addCleanup(image.unlink)
+        disc = "--ide2 local:iso/only-here.iso,media=cdrom"
+        for vmid, options in ((510, f"--startup order=2 {disc}"), (511, "--startup order=1,up=2")):
             on("hp1", f"qm create {vmid} --memory 32 --kvm 0 --tags ordered {options}")
             self.addCleanup(on, "hp1", f"qm destroy {vmid}")
         self.as_root("/cluster/guests")
@@ -46,10 +51,9 @@ class Consequences(Case):
         page.sees("2 of 6 guests")
         page.click("Select all", "checkbox")
         page.click("Migrate")
-        page.sees("Will fail", "serial0", "Included", within=DIALOG)
+        page.sees("Will fail", "ide2", "Included", within=DIALOG)
         page.click("Cancel")
 
-        on("hp1", "qm set 510 --delete serial0")
         for vmid in (510, 511):
             self.addCleanup(on, "hp1", f"qm stop {vmid}")
         page.click("Start")
