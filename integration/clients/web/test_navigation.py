@@ -21,8 +21,7 @@ class Navigation(Case):
         page.reload()
         page.sees("101 (ci-runner)", "vmbr0", within="main")
         self.assertEqual(page.run("location.hash"), "#/guest/101/hardware")
-        # A URL of release 0.1.
-        page.go("/machines/100")
+        page.go("/guest/100")
         page.sees("100 (shop)", within="h1")
 
     def test_a_change_on_another_node_shows_without_a_reload(self):
