@@ -8,7 +8,7 @@ use quorate_daemon::{
 use quorate_formats::{
     guest::{
         VmConfig, keys, lease as lease_file,
-        references::{self, Target},
+        references::{self, Reference, Target},
         settings::apply_supported_pending,
     },
     ha::status::{self as ha_status, AgentState, AgentStatus},
@@ -310,25 +310,23 @@ async fn prepare_takeover(
     let promoted = ha::replica::promote(guests, (vmid, config), node, transaction).await?;
     let has_replica = promoted.is_some();
     let (mut warnings, mut obstacles) = (Vec::from_iter(promoted.and_then(|it| it.warning)), Vec::new());
-    for one in references::active(config).iter().filter(|one| one.is_attached()) {
+    let is_readable = |one: &Reference| {
         let storage = one.storage().and_then(|name| storages.get(name));
         // A start generates the cloud-init drive.
         let is_shared = one.is_shared || one.is_cloudinit() || storage.is_some_and(|it| it.is_shared());
         let is_replicated = has_replica && !one.is_cdrom && one.target != Target::Iso;
-        if (is_shared || is_replicated)
+        (is_shared || is_replicated)
             && (one.storage().is_none() || storage.is_some_and(|it| it.is_for(&guests.node)))
-        {
-            continue;
-        }
-        if one.target == Target::Iso && one.is_cdrom {
-            config.set(&one.key, "none,media=cdrom");
-            warnings.push(format!(
-                "{} was ejected from {}: its storage is not shared with this node",
-                one.text, one.key
-            ));
-        } else {
-            obstacles.push(format!("{} ({}) is not shared with this node", one.key, one.text));
-        }
+    };
+    for one in references::eject_isos(config, is_readable) {
+        warnings.push(format!(
+            "{} was ejected from {}: its storage is not shared with this node",
+            one.text,
+            one.label()
+        ));
+    }
+    for one in references::active(config).iter().filter(|one| one.is_attached() && !is_readable(one)) {
+        obstacles.push(format!("{} ({}) is not shared with this node", one.key, one.text));
     }
     let is_device = |(key, value): &(&str, &str)| {
         keys::needs_host_device(key, value)

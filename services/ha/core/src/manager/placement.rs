@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use placement_core::{Explanation, Mode, Move, NodeState, Obstacle, Planner, Request};
 use quorate_formats::{
+    guest::references::Reference,
     ha::maintenance::{self, Maintenance},
     syntax::property,
 };
@@ -132,10 +133,10 @@ impl Round<'_> {
             let Some(sid) = model::sid_of(&self.new, planned.vmid) else { continue };
             planner.reserve(planned.vmid, &planned.to);
             let Some(resource) = self.files.resources().get(&sid) else { continue };
-            let ejected = planner.cluster().ejected_drives(planned.vmid, &planned.to);
+            let is_readable = |iso: &Reference| planner.cluster().is_readable(iso, &planned.to);
             self.change(sid, |round, service| {
                 round.remember_home(service);
-                round.reassign(sid, resource, service, planned.to, &ejected);
+                round.reassign(sid, resource, service, planned.to.clone(), is_readable);
                 // The transaction may have had no room for it.
                 round.explain(&planned.explanation, &service.node);
             });

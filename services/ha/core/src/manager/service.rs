@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_formats::guest::{VmConfig, config::without_lock, lease};
+use quorate_formats::guest::{
+    VmConfig,
+    config::without_lock,
+    lease,
+    references::{self, Reference},
+};
 
 use super::{EDITS_MAX, Health, MIGRATION_BACKOFF, Need, Round, placement::CANNOT};
 use crate::{
@@ -26,16 +31,11 @@ fn recovery_command(sid: Sid, node: &str) -> String {
     format!("{} start {} --node-is-off {node}", if sid.is_container() { "pct" } else { "qm" }, sid.vmid())
 }
 
-/// A VM's config in which the CD drives with these keys have no medium.
-fn with_empty_drives(text: String, keys: &[String]) -> String {
-    if keys.is_empty() {
-        return text;
-    }
-    let Ok(mut config) = VmConfig::parse(text.as_bytes()) else { return text };
-    for key in keys {
-        config.set(key, "none,media=cdrom");
-    }
-    config.to_string()
+/// A config without the ISO images that are not readable, and those images.
+fn without_isos(text: String, is_readable: impl Fn(&Reference) -> bool) -> (String, Vec<Reference>) {
+    let mut config = VmConfig::parse(text.as_bytes()).unwrap_or_default();
+    let ejected = references::eject_isos(&mut config, is_readable);
+    (if ejected.is_empty() { text } else { config.to_string() }, ejected)
 }
 
 impl Round<'_> {
@@ -187,7 +187,7 @@ impl Round<'_> {
         let lock = guest.and_then(|guest| guest.lock).filter(|lock| *lock != "migrate");
         let cause = match (self.health(&target), lock) {
             (Health::Online, None) => {
-                self.reassign(sid, resource, service, target, &[]);
+                self.reassign(sid, resource, service, target, |_| true);
                 return;
             }
             (Health::Online, Some(lock)) => format!("the guest is locked ({lock})"),
@@ -349,15 +349,15 @@ impl Round<'_> {
         Some(vec![fenced, Edit::Delete { path, expected }])
     }
 
-    /// Moves a stopped guest's config to another node, with its replication record. It removes any stale lock, and empties the
-    /// `ejected` CD drives. If the transaction is full, a later round does it.
+    /// Moves a stopped guest's config to another node, with its replication record. It removes any stale lock, and ejects the
+    /// ISO images that are not readable there. If the transaction is full, a later round does it.
     pub(super) fn reassign(
         &mut self,
         sid: Sid,
         resource: &Resource,
         service: &mut Service,
         target: String,
-        ejected: &[String],
+        is_readable: impl Fn(&Reference) -> bool,
     ) {
         let Some(preconditions) = self.stopped_preconditions(sid) else { return };
         let (from, to) = (config_path(&service.node, sid), config_path(&target, sid));
@@ -377,7 +377,7 @@ impl Round<'_> {
                 return;
             }
         };
-        let text = with_empty_drives(without_lock(self.files.text(&from)), ejected);
+        let (text, ejected) = without_isos(without_lock(self.files.text(&from)), is_readable);
         let expected = self.files.version(&from);
         // Besides those: the put and the rename below, the manager's status, and the check of the maintenance file.
         let is_full = self.edits.len() + preconditions.len() + usize::from(promotion.is_some()) + 4
@@ -395,10 +395,10 @@ impl Round<'_> {
             self.edits.push(edit);
             data_time.into_iter().for_each(|time| self.log_data_age(sid, &service.node, &target, time));
         }
-        for key in ejected {
+        for iso in ejected {
             self.manager
                 .decisions
-                .push(format!("{sid}: the ISO image in {key} is ejected, because '{target}' cannot read it"));
+                .push(format!("{sid}: the ISO image in {iso} is ejected, because '{target}' cannot read it"));
         }
         service.node = target;
         let next =

@@ -5,6 +5,8 @@ use std::{
     sync::Arc,
 };
 
+use quorate_formats::guest::references::Reference;
+
 use crate::{Affinity, Disk, Needs, Replicas};
 
 /// The inputs of all decisions.
@@ -40,14 +42,14 @@ impl Cluster {
         !disk.is_everywhere && !self.shared_storages.contains(&disk.storage)
     }
 
-    /// The keys of the CD drives from which a guest's recovery on `node` ejects the ISO image, because that node cannot read it.
+    /// Whether a node that recovers a guest can read one of its volumes where it is.
     #[must_use]
-    pub fn ejected_drives(&self, vmid: u32, node: &str) -> Vec<String> {
+    pub fn is_readable(&self, volume: &Reference, node: &str) -> bool {
         let storages = self.nodes.get(node).and_then(|node| node.storages.as_ref());
-        let is_missing =
-            |disk: &Disk| self.is_local(disk) || storages.is_some_and(|all| !all.contains(&disk.storage));
-        let disks = self.guests.get(&vmid).into_iter().flat_map(|guest| &guest.needs.disks);
-        disks.filter(|disk| disk.is_ejectable && is_missing(disk)).map(|disk| disk.key.clone()).collect()
+        volume.storage().is_some_and(|storage| {
+            (volume.is_shared || self.shared_storages.contains(storage))
+                && storages.is_none_or(|all| all.contains(storage))
+        })
     }
 }
 

@@ -123,7 +123,7 @@ impl Needs {
                 is_attached,
                 has_snapshots,
                 is_iso: reference.target == Target::Iso,
-                is_ejectable: reference.target == Target::Iso && reference.is_cdrom,
+                is_ejectable: reference.is_ejectable(),
             }),
             None if is_attached && !reference.is_shared => self.host_devices.push(reference.key.clone()),
             _ => {}

@@ -133,6 +133,12 @@ impl Reference {
         self.is_cdrom && super::cloud_init::is_volume(&self.text)
     }
 
+    /// Whether it is an ISO image in a CD drive, which a recovery [ejects](eject_isos) rather than wait for it.
+    #[must_use]
+    pub fn is_ejectable(&self) -> bool {
+        self.target == Target::Iso && self.is_cdrom
+    }
+
     /// Whether the guest sees it: a disk or mount point of the configuration in effect.
     #[must_use]
     pub fn is_attached(&self) -> bool {
@@ -251,6 +257,20 @@ pub fn keep_as_unused<'a>(
         }
     }
     added
+}
+
+/// Empties the CD drives, also the pending ones, whose ISO image the node that recovers the guest cannot read. Returns those images.
+pub fn eject_isos(config: &mut VmConfig, is_readable: impl Fn(&Reference) -> bool) -> Vec<Reference> {
+    const EMPTY: &str = "none,media=cdrom";
+    let mut ejected = active(config);
+    ejected.retain(|one| one.is_ejectable() && !is_readable(one));
+    for one in &ejected {
+        match one.section {
+            Section::Pending => config.set_pending(&one.key, EMPTY),
+            _ => config.update(&one.key, EMPTY),
+        }
+    }
+    ejected
 }
 
 /// Removes the `unusedN` entries of volumes that are attached again.

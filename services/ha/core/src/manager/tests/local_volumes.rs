@@ -151,7 +151,8 @@ fn a_recovery_ejects_only_the_iso_images_that_the_new_node_cannot_read() {
     lab.write("storage.cfg", storages);
     let drives =
         format!("{SHARED}\nide1: own:iso/a.iso,media=cdrom\nide2: local:iso/a.iso,media=cdrom,size=1M\n");
-    lab.write(&config_path("hp2", sid()), &drives);
+    let pending = |medium: &str| format!("\n[PENDING]\nsata0: {medium},media=cdrom\n");
+    lab.write(&config_path("hp2", sid()), &(drives + &pending("local:iso/b.iso")));
     lab.cluster.nodes = lab.cluster.members.clone();
     lab.cluster.members.remove("hp2");
     for _ in 0..3 {
@@ -161,5 +162,5 @@ fn a_recovery_ejects_only_the_iso_images_that_the_new_node_cannot_read() {
     let (state, node) = lab.is();
     assert!(state == State::Started && node != "hp2", "{:?}", lab.service());
     let expected = format!("{SHARED}\nide1: none,media=cdrom\nide2: none,media=cdrom\n");
-    assert_eq!(lab.files.text(&config_path(&node, sid())), expected);
+    assert_eq!(lab.files.text(&config_path(&node, sid())), expected + &pending("none"));
 }
