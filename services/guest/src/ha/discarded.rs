@@ -30,7 +30,8 @@ fn outlives(sid: Sid, discarded: &AgentStatus, stored: &AgentStatus) -> bool {
     let is_extended = if discarded.other.contains_key(ANY_GUEST) {
         true
     } else if discarded.guarded.contains(&sid) {
-        discarded.lifetime() > stored.lifetime()
+        discarded.lifetime()
+            > if stored.is_deferred(sid) { stored.lifetime() } else { stored.base_lifetime() }
     } else {
         discarded.exempt.contains(&sid) || stored.guarded.contains(&sid)
     };
@@ -62,6 +63,17 @@ mod tests {
         ] {
             assert_eq!(outlives(sid.parse().unwrap(), &discarded, &stored), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn the_deferral_of_another_guest_covers_no_discarded_lease() {
+        let parse = |text: &str| status::parse::<AgentStatus>(text).unwrap();
+        let discarded = parse(r#"{"timestamp":9,"lifetime_ms":60000,"guarded":["vm:100","vm:101"]}"#);
+        let stored = parse(r#"{"lifetime_ms":80000,"deferral_ms":70000,"protection":{"deferred":[101]}}"#);
+        assert_eq!(
+            ["100", "101"].map(|sid| outlives(sid.parse().unwrap(), &discarded, &stored)),
+            [true, false]
+        );
     }
 
     #[test]
