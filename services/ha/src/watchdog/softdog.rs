@@ -12,8 +12,9 @@ use tokio::{process::Command, time::timeout};
 
 use super::{WatchdogError, select};
 
-/// The module's default of 60 s would add two minutes to a failover.
-const TIMEOUT_OPTION: &str = "soft_margin=10";
+/// The module's default of 60 s would add two minutes to a failover. With `soft_noboot=1` from modprobe.d, it would reset nothing,
+/// and sysfs does not show that.
+const OPTIONS: [&str; 2] = ["soft_margin=10", "soft_noboot=0"];
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The kernel's first PID namespace, which has a fixed number: `PROC_PID_INIT_INO` in Linux.
 const HOST_NAMESPACE: &str = "pid:[4026531836]";
@@ -39,7 +40,7 @@ pub(super) async fn load(root: &Root) -> Result<PathBuf, WatchdogError> {
 
 async fn modprobe() -> io::Result<()> {
     let mut command = Command::new("modprobe");
-    command.args(["softdog", TIMEOUT_OPTION]).stdin(Stdio::null()).kill_on_drop(true);
+    command.arg("softdog").args(OPTIONS).stdin(Stdio::null()).kill_on_drop(true);
     let output = timeout(LOAD_TIMEOUT, command.output()).await??;
     if output.status.success() {
         Ok(())
