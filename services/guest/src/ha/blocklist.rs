@@ -1,11 +1,11 @@
 //! Ends the Ceph blocklist entries of takeovers once their clients are gone.
 //!
 //! An entry lasts for years, and only the host with the client's address can tell that the client no longer exists. So a takeover
-//! records each entry in the config store, and that host's guestd releases it. An entry without a record stays, which is harmless.
+//! records each entry in the config store, and that host's guestd releases it after a reboot. An entry without a record stays, which is harmless.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use quorate_daemon::{NodeConfig, telemetry::chain, tick};
+use quorate_daemon::{NodeConfig, clock, telemetry::chain, tick};
 use quorate_formats::guest::VolumeId;
 use quorate_state::Format;
 use quorate_types::Vmid;
@@ -27,6 +27,8 @@ struct Record {
     volume: String,
     /// As Ceph prints it: `[TYPE:]IP:PORT/NONCE`.
     address: String,
+    /// When it was blocklisted, in Unix seconds.
+    time: u64,
 }
 
 /// Like the state of jobs, the records are no user's change and in no config backup.
@@ -38,7 +40,7 @@ fn directory() -> String {
 pub(super) async fn record(guests: &Guests, vmid: Vmid, fenced: Vec<(VolumeId, String)>) {
     for (volume, address) in fenced {
         let path = format!("{}/{vmid}-{}", directory(), address.rsplit('/').next().unwrap_or_default());
-        let record = Record { vmid: vmid.get(), volume: volume.to_string(), address };
+        let record = Record { vmid: vmid.get(), volume: volume.to_string(), address, time: clock::now() };
         let text = serde_json::json!(Format::V1.marked(&record)).to_string();
         let write = async {
             guests.store.ensure_dir(&directory()).await?;
@@ -54,8 +56,10 @@ pub(super) async fn record(guests: &Guests, vmid: Vmid, fenced: Vec<(VolumeId, S
 pub(crate) async fn release_entries(guests: Arc<Guests>, node: NodeConfig, shutdown: CancellationToken) {
     let work = async {
         loop {
+            let booted = clock::since_epoch().saturating_sub(clock::since_boot()).as_secs();
             for name in guests.store.names(&directory()).await.unwrap_or_default() {
-                if let Err(error) = release(&guests, &node, &format!("{}/{name}", directory())).await {
+                if let Err(error) = release(&guests, &node, booted, &format!("{}/{name}", directory())).await
+                {
                     tracing::debug!(
                         name,
                         error = chain(&error),
@@ -69,12 +73,16 @@ pub(crate) async fn release_entries(guests: Arc<Guests>, node: NodeConfig, shutd
     shutdown.run_until_cancelled(work).await;
 }
 
-async fn release(guests: &Guests, node: &NodeConfig, path: &str) -> Result<(), Error> {
+/// Only a boot, at the Unix time `booted`, ends every program that can be the client. The clocks of two nodes can differ, so the
+/// guest's process and its mappings must be gone too.
+async fn release(guests: &Guests, node: &NodeConfig, booted: u64, path: &str) -> Result<(), Error> {
     let Some(file) = guests.store.get(path).await? else { return Ok(()) };
-    let Ok(Record { vmid, volume, address }) = Format::V1.parse(path, &file.content) else { return Ok(()) };
+    let Ok(Record { vmid, volume, address, time }) = Format::V1.parse(path, &file.content) else {
+        return Ok(());
+    };
     let (Ok(vmid), Ok(volume)) = (Vmid::try_from(vmid), volume.parse::<VolumeId>()) else { return Ok(()) };
     let is_own = socket_of(&address).is_some_and(|socket| node.has_address(&socket.ip().to_string()));
-    if !is_own || guests.vmids_with_process().contains(&vmid) {
+    if !is_own || booted <= time || guests.vmids_with_process().contains(&vmid) {
         return Ok(());
     }
     let released =
@@ -100,7 +108,7 @@ mod tests {
     use crate::testing::{FakeStore, guests};
 
     #[tokio::test]
-    async fn only_the_host_with_the_address_of_a_client_releases_its_entry() {
+    async fn only_the_host_of_a_client_releases_its_entry_and_only_after_a_reboot() {
         let configd = FakeStore::default();
         let (_root, guests) = guests("hp1", &configd);
         let fenced = vec![("ceph:vm-100-disk-0".parse().unwrap(), "127.0.0.9:0/7".to_owned())];
@@ -108,12 +116,18 @@ mod tests {
         let path = format!("{}/100-7", directory());
         let json = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
         let stored = guests.store.get(&path).await.unwrap().unwrap().text();
-        assert_eq!(json(&stored), json(include_str!("../../tests/data/blocklisted-client-v1.json")));
+        let (mut stored, fixture) =
+            (json(&stored), include_str!("../../tests/data/blocklisted-client-v1.json"));
+        assert!(std::mem::replace(&mut stored["time"], 1000.into()).as_u64() > Some(1000));
+        assert_eq!(stored, json(fixture));
 
-        for (address, stays) in [("127.0.0.8", true), ("127.0.0.9", false)] {
+        configd.put(&path, fixture);
+        for (address, booted, stays) in
+            [("127.0.0.8", 1001, true), ("127.0.0.9", 999, true), ("127.0.0.9", 1001, false)]
+        {
             let node =
                 NodeConfig { address: address.parse().ok(), ..NodeConfig::named("hp1".parse().unwrap()) };
-            release(&guests, &node, &path).await.unwrap();
+            release(&guests, &node, booted, &path).await.unwrap();
             assert_eq!(guests.store.get(&path).await.unwrap().is_some(), stays, "{address}");
         }
     }
