@@ -8,7 +8,7 @@ HEAD, DIALOG = ".page-head", "[role=dialog]"
 
 
 class Recovery(Case):
-    def test_a_vm_with_a_local_iso_draws_a_warning_and_is_recovered_by_one_button(self):
+    def test_a_local_disk_draws_a_warning_and_a_vm_with_a_local_iso_is_recovered_by_one_button(self):
         page = self.page
         iso = LAB / "nodes/hp3/var/lib/vz/template/iso/installer.iso"
         iso.parent.mkdir(parents=True, exist_ok=True)
@@ -18,10 +18,14 @@ class Recovery(Case):
         self.addCleanup(on, "hp2", "qm destroy 310")
         self.addCleanup(on, "hp2", "qm stop 310")
         self.addCleanup(start_node, "hp3")
-        self.as_root("/guest/310/summary")
+        on("hp3", "qm create 311 --memory 32 --kvm 0 --vga none --scsi0 local:0.001")
+        self.as_root("/guest/311/summary")
         page.menu("More", "High availability")
-        page.sees("HA could not recover guest 310", "ide2", within=DIALOG)
+        page.sees("HA could not recover guest 311", "scsi0", within=DIALOG)
         page.click("Cancel")
+        page.go("/guest/310/summary")
+        page.sees("Running", "hp3", within=HEAD)
+        on("hp3", "qm destroy 311")
         self.assertFalse(page.has("Recover"))
 
         playground("kill", "hp3")

@@ -13,7 +13,8 @@ use serde_json::Value;
 use crate::strays::{DISKLESS, prints};
 
 const STORAGE: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images,rootdir,vztmpl\n\tshared 1\n\n\
-                       dir: own\n\tpath /own\n\tcontent images,iso\n";
+                       dir: own\n\tpath /own\n\tcontent images,iso\n\n\
+                       dir: near\n\tpath /near\n\tcontent images\n\tshared 1\n\tnodes hp3\n";
 const ISO: &str = "own:iso/installer.iso";
 
 async fn json(node: &Node, line: &str) -> Value {
@@ -59,11 +60,13 @@ async fn its_guests_are_edited_and_recovered_and_its_vote_is_missed() {
     fs::write(isos.join("installer.iso"), [0; 4096]).unwrap();
     create(dead, "100", &["--cdrom", ISO]).await;
     qm_line(dead, "start 100").await;
-    qm_line(dead, &format!("create 101 {DISKLESS} --cdrom {ISO}")).await;
+    fs::create_dir_all(dead.root().as_path().join("near")).unwrap();
+    qm_line(dead, &format!("create 101 {DISKLESS} --cdrom {ISO} --virtio1 near:0.01")).await;
     qm_line(dead, &format!("create 102 {DISKLESS} --virtio1 own:0.01")).await;
-    for (vmid, key) in [("101", "ide2"), ("102", "virtio1")] {
+    for (vmid, cause) in [("101", "near"), ("102", "virtio1")] {
         let said = run(dead, "ha-manager", &["add", vmid]).await;
-        assert!(said.ok && said.err.contains("HA could not recover") && said.err.contains(key), "{said:?}");
+        assert!(said.ok && said.err.contains("HA could not recover") && said.err.contains(cause), "{said:?}");
+        assert!(!said.err.contains("ide2"), "{said:?}");
         status_is(dead, vmid, "running").await;
     }
     let has_lxc = containers::has_lxc();
@@ -117,10 +120,11 @@ async fn its_guests_are_edited_and_recovered_and_its_vote_is_missed() {
     );
     prints(first, "rolling-update start --dry-run", loss).await;
 
-    // A fenced guest needs no confirmation.
+    // A fenced guest needs no confirmation, and HA ejects its ISO image.
     prints(first, "cfg get ha/manager_status", "\"recovery\"").await;
-    qm_line(first, "set 101 --cdrom none").await;
+    qm_line(first, "set 101 --delete virtio1").await;
     status_is(first, "101", "running").await;
+    assert_eq!(setting(first, "101", "ide2").await, "none,media=cdrom");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -18,12 +19,19 @@ pub(crate) struct FuseView(std::process::Child, PathBuf);
 impl FuseView {
     pub(crate) async fn mount(image: &Path, point: &Path) -> Self {
         fs::write(point, "").expect("its directory exists");
+        Self::cover(image, point).await
+    }
+
+    /// Mounts it on an existing file, which may be another view.
+    pub(crate) async fn cover(image: &Path, point: &Path) -> Self {
+        let device = || fs::metadata(point).map(|file| file.dev()).ok();
+        let covered = device();
         let mut command = Command::new("qemu-storage-daemon");
         command.arg(format!("--blockdev=file,node-name=a,locking=off,filename={}", image.display()));
         command.arg(format!("--export=fuse,id=a,node-name=a,writable=on,mountpoint={}", point.display()));
         let view = Self(command.spawn().expect("QEMU is installed"), point.to_owned());
         wait::until("it is mounted", async || {
-            fs::metadata(point).ok().filter(|file| file.len() > 0).ok_or("it is empty")
+            device().filter(|device| Some(*device) != covered).ok_or("it is not")
         })
         .await;
         view

@@ -163,6 +163,16 @@ async fn a_node_that_is_cut_off_ends_its_guest_before_another_starts_it() {
     assert!(qm(node, &["start", "100"]).await.ok);
     counted_on(node).await;
 
+    // A start that follows a stop at once is executed after it.
+    let qemu = process(node);
+    done(node, &["stop", "100"]).await;
+    done(node, &["start", "100"]).await;
+    wait::until("it has a new QEMU", async || {
+        process(node).filter(|new| Some(*new) != qemu).ok_or("it has none")
+    })
+    .await;
+    counted_on(node).await;
+
     let groups: Groups = "hp1,hp2/hp3".parse().expect("a partition");
     let began = Instant::now();
     lab.playground().partition(&groups).expect("root may do this");

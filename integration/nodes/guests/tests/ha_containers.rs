@@ -487,7 +487,8 @@ async fn long_guestd_fences_without_a_guard_and_a_mounted_volume_is_waited_for()
     run_freezer(first, "lxc-unfreeze");
     assert_eq!(protected(first, 0).await, init);
 
-    // From here on, fencing must kill it.
+    // From here on, fencing must kill it, and does so after the configured lease.
+    cli::put(first, "datacenter.cfg", "ha: lease=10\n").await;
     let path = "nodes/hp3/lxc/131.conf";
     let config = cli::pvecm(first, &["cfg", "get", path]).await.out;
     cli::put(first, path, &format!("{config}lxc.cgroup.relative: 0\n")).await;

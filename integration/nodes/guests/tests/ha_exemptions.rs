@@ -385,6 +385,37 @@ async fn a_vm_is_exempt_while_a_shared_directory_has_no_locks_between_hosts() {
     counted(other, "100", 3).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vm_restarts_when_its_storage_works_but_has_revoked_its_descriptor() {
+    if !can_mount_views() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let (node, root) = (lab.node(1), lab.node(1).root());
+    create(node, "100", &["--startup", "down=1"]).await;
+    let [point, image] =
+        ["var/lib/vz/images/100/vm-100-disk-0.raw", "behind.raw"].map(|it| root.as_path().join(it));
+    fs::rename(&point, &image).unwrap();
+    let first = FuseView::mount(&image, &point).await;
+    ha(node, &["add", "100"]).await;
+    status_is(node, "100", "running").await;
+    counted(node, "100", 3).await;
+    let qemu = pid(node, "100").await;
+
+    // As after the loss of an NFS lock, the old descriptor fails and a new one works. The reset makes the VM read its disk.
+    let _second = FuseView::cover(&image, &point).await;
+    first.signal(Signal::SIGKILL);
+    done(node, &["reset", "100"]).await;
+    wait::until("it is killed", async || {
+        let log = fs::read_to_string(node.log("guestd")).unwrap_or_default();
+        log.contains("its storage has revoked its access").then_some(()).ok_or(log)
+    })
+    .await;
+    status_is(node, "100", "running").await;
+    counted(node, "100", 3).await;
+    assert_ne!(pid(node, "100").await, qemu);
+}
+
 /// Gives a node `watchdog = "auto"`, and a softdog whose device is `/dev/null`. Only its mount namespace has that sysfs entry.
 async fn add_false_softdog(node: &Node) {
     let had = node.pid("had").expect("it runs");

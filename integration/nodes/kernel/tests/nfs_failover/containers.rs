@@ -165,6 +165,30 @@ fn long_a_suspended_container_resumes_only_with_its_lock_and_never_writes_withou
 
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
+fn long_a_running_container_that_has_lost_its_lock_is_killed_for_a_restart() {
+    playground("up --nodes 2").expect("the nodes start");
+    let (server, _clients) = share();
+    create_container();
+    write_lease(LEASE);
+    start_under_ha();
+    let root = container_root(1);
+    server.sh("mount -t nfsd nfsd /proc/fs/nfsd
+         info=$(grep -l 10.99.1.2 /proc/fs/nfsd/clients/*/info)
+         echo expire >${info%info}ctl");
+    wait_until("it is killed", || {
+        // guestd kills it only while a regular lease shows that `had` would start it again.
+        write_lease(Duration::from_secs(100));
+        let _ = try_sh(&format!("date >{root}/written; sync -f {root}"));
+        on(1, "pct status 100 | grep stopped")
+    });
+    sh(&format!("grep -r 'its storage has revoked its access' {NODES}/hp1/var/log"));
+    write_lease(LEASE);
+    start_under_ha();
+    sh(&format!("date >{0}/written; sync -f {0}", container_root(1)));
+}
+
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
 fn long_a_start_without_a_lock_stays_exempt_while_its_mount_hangs() {
     playground("up --nodes 2").expect("the nodes start");
     let (_server, clients) = share();
