@@ -144,7 +144,8 @@ impl ArchiveService for Service {
         &self,
         request: Request<api::PlanPruneRequest>,
     ) -> Result<Response<api::PlanPruneResponse>, Status> {
-        let archives = manual::prune(&self.0, request.into_inner().options.unwrap_or_default(), true).await?;
+        let (access, options) = (Access::of(&request), request.into_inner().options.unwrap_or_default());
+        let archives = manual::prune(&self.0, options, access, true).await?;
         Ok(Response::new(api::PlanPruneResponse { archives }))
     }
 
@@ -152,8 +153,8 @@ impl ArchiveService for Service {
         &self,
         request: Request<api::PruneArchivesRequest>,
     ) -> Result<Response<api::PruneArchivesResponse>, Status> {
-        let archives =
-            manual::prune(&self.0, request.into_inner().options.unwrap_or_default(), false).await?;
+        let (access, options) = (Access::of(&request), request.into_inner().options.unwrap_or_default());
+        let archives = manual::prune(&self.0, options, access, false).await?;
         Ok(Response::new(api::PruneArchivesResponse { archives }))
     }
 }

@@ -10,6 +10,7 @@ use quorate_types::GuestKind;
 
 use super::{Identity, Since, delete, is_unmarked, own_archives, recorded_creation, superfluous, wall_clock};
 use crate::{
+    checks::{access::Access, earlier_guests},
     error::Error,
     ops::{
         backup::archives::{DUMP, names, parse_retention},
@@ -22,6 +23,7 @@ use crate::{
 pub(crate) async fn prune(
     guests: &Guests,
     options: PruneOptions,
+    access: Access,
     is_dry_run: bool,
 ) -> Result<Vec<MarkedArchive>, Error> {
     let storage = guests.storages.backup_storage(&options.storage).await?;
@@ -42,6 +44,12 @@ pub(crate) async fn prune(
             && (options.r#type == 0
                 || options.r#type() != GuestType::Unspecified && kind_of(options.r#type()) == name.kind)
     });
+    if !earlier_guests::administers(guests, access, &options.storage).await? {
+        let id = |name: &Name| format!("{}:backup/{name}", options.storage);
+        let earlier =
+            earlier_guests::archives(guests, &options.storage, selected.iter().map(id).collect()).await?;
+        selected.retain(|name| !earlier.contains(&id(name)));
+    }
     selected.sort_by_key(|name| (name.vmid, name.kind, name.begun, name.compression.ending()));
     let groups = selected.chunk_by(|a, b| (a.vmid, a.kind) == (b.vmid, b.kind)).map(<[Name]>::to_vec);
     let groups: Vec<Vec<Name>> = groups.collect();
@@ -110,6 +118,22 @@ mod tests {
     use std::fs;
 
     use super::{super::tests::write_archive, *};
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_user_does_not_prune_the_archives_of_a_destroyed_guest() {
+        let configd = FakeStore::default();
+        configd.put("user.cfg", "user:al@pve:1:0::::::\nacl:1:/:al@pve:PVEDatastoreUser:\n");
+        let (_root, guests) = guests("hp1", &configd);
+        let dump = guests.storages.backup_storage("local").await.unwrap().prepare(DUMP).await.unwrap();
+        write_archive(&dump.join("vzdump-qemu-100-2001_01_01-00_00_00.vma"), "memory: 16\n");
+        for (access, expected) in [(Access::Session, 0), (Access::Full, 1)] {
+            let (storage, prune_backups) = ("local".to_owned(), "keep-last=1".to_owned());
+            let options = PruneOptions { storage, prune_backups, ..PruneOptions::default() };
+            let marked = quorate_task::as_user("al@pve".to_owned(), prune(&guests, options, access, true));
+            assert_eq!(marked.await.unwrap().len(), expected);
+        }
+    }
 
     #[test]
     fn without_a_creation_time_a_namesake_with_another_mac_address_is_kept() {
