@@ -111,7 +111,9 @@ impl Proxy {
 
     /// Authenticates a request without authorizing it, so that the REST API can reject one before it reads the body.
     pub(crate) async fn identify(&self, call: &Parts) -> Result<Caller, Error> {
-        self.state.identify(call).await
+        let caller = self.state.identify(call).await?;
+        self.state.logins.check_standing(&caller, address_in(&call.extensions)).await?;
+        Ok(caller)
     }
 
     /// This node's name.
