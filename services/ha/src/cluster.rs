@@ -55,8 +55,6 @@ const CONF_WAIT: Duration = Duration::from_millis(200);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this long without a ring, the members may have had one without this node.
 const RING_GAP_MAX: Duration = Duration::from_secs(5);
-/// The config store's level from which every node can revoke a suspended guest through its storage.
-const REVOCATION_LEVEL: u32 = 3;
 
 /// The warning that `two_node` disables automatic failover.
 pub(crate) const TWO_NODE: &str = "corosync.conf: with two_node, a failed node cannot be told from a failed link, so its HA guests are \
@@ -99,8 +97,6 @@ pub(crate) struct Cluster {
     ringless_since: Option<Moment>,
     /// The last poll has found the config store writable in that ring.
     knows_group: bool,
-    /// All nodes had the [`REVOCATION_LEVEL`] when the config store was last writable.
-    pub(crate) can_revoke: bool,
     /// What disk replication may assume; `None` until that is known.
     pub(crate) replication: Option<promotion::Cluster>,
 }
@@ -252,7 +248,6 @@ impl Cluster {
     /// Takes the status of the local replica; `None` unless it is writable.
     fn set_replica(&mut self, status: Option<&config::GetStatusResponse>) {
         self.writable = status.is_some();
-        self.can_revoke = status.map_or(self.can_revoke, |status| status.cluster_level >= REVOCATION_LEVEL);
         let group = status.filter(|status| status.ring == self.ring).map(|status| &status.members);
         self.knows_group = group.is_some();
         if let Some(group) = group {
@@ -314,10 +309,6 @@ impl ConfFile {
 #[derive(Default)]
 struct ReplicationInputs {
     votes: Option<QuorumStatus>,
-    /// The config store's level when it was last writable.
-    level: Option<u32>,
-    /// The IDs of the nodes that took part in the config store then.
-    replicas: Vec<u32>,
     /// The config store's corosync.conf. The local file may be an override.
     stored: Option<ClusterConf>,
     /// `stored` was read after the last change of the votes and of the local file.
@@ -336,12 +327,7 @@ impl ReplicationInputs {
                 Err(error) => tracing::debug!(%error, "cannot read the stored corosync.conf; will retry"),
             }
         }
-        let votes = self.votes.as_ref()?;
-        let cluster = quorum::for_replication(votes, self.level?, self.stored.as_ref()?);
-        // The level counts a node that a configd has not heard since its start as old, so it is proof only if all take part.
-        let is_complete =
-            self.stored.as_ref()?.nodes.iter().all(|node| self.replicas.contains(&node.id.get()));
-        Some(promotion::Cluster { is_upgraded: cluster.is_upgraded || !is_complete, ..cluster })
+        Some(quorum::for_replication(self.votes.as_ref()?, self.stored.as_ref()?))
     }
 }
 
@@ -363,9 +349,6 @@ pub(crate) async fn run(
             let (ring, replica) = tokio::join!(membership.get_status(request), store.status());
             let replica = replica.ok().filter(quorate_client::is_writable);
             cluster.set_replica(replica.as_ref());
-            if let Some(status) = replica {
-                (replication.level, replication.replicas) = (Some(status.cluster_level), status.members);
-            }
             // After the store's state: that of a node that has left its cluster is writable too.
             let read = conf_file.read().await;
             let ring = ring.map(tonic::Response::into_inner).unwrap_or_default();

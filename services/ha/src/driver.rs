@@ -318,10 +318,7 @@ impl Driver {
             self.agent.set_pinned(unprotected.chain(pinned.copied()).collect());
             self.defer(&processes, delay);
             self.agent.set_protection(fencing::protection(&processes, has_watchdog));
-            self.agent.set_suspension(
-                fencing::unsuspendable(&processes, has_watchdog),
-                self.inputs.clusters.borrow().can_revoke,
-            );
+            self.agent.set_suspension(fencing::unsuspendable(&processes, has_watchdog));
             let processes =
                 processes.iter().filter_map(|(sid, guest)| Some((*sid, guest.process?))).collect();
             let outputs = self.agent.round(now, &files, &processes, clock::now());

@@ -106,15 +106,16 @@ impl StatusView {
                 .cloned()
                 .chain(self.rule_errors.iter().cloned())
                 .chain(snapshot.files.newer().map(|newer| newer.to_string()))
-                .chain(snapshot.files.lacks_containers(&cluster.members).map(|node| {
-                    let effect = if manager.has_containers() { "a node cannot run HA containers" } else { "containers are not protected yet" };
-                    format!("{effect}: the HA agent of node '{node}' has not confirmed that it supports them; start its had, or upgrade that node")
-                }))
                 .chain(
-                    [cluster.timeout_warning(), cluster.two_node_warning(), self.lease_warning(), self.disarm_warning()]
-                        .into_iter()
-                        .flatten()
-                        .filter(|_| !snapshot.files.resources().is_empty()),
+                    [
+                        cluster.timeout_warning(),
+                        cluster.two_node_warning(),
+                        self.lease_warning(),
+                        self.disarm_warning(),
+                    ]
+                    .into_iter()
+                    .flatten()
+                    .filter(|_| !snapshot.files.resources().is_empty()),
                 )
                 .collect(),
         }

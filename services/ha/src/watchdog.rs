@@ -189,7 +189,7 @@ impl Watchdog {
             }
             feeder = new;
         }
-        // The package was replaced. The next had starts a feeder of its own release, or, as 0.1.0, opens the device itself.
+        // The package was replaced. The next had starts a feeder of its own release.
         if installed.is_some_and(|installed| installed.is_replaced()) {
             feeder.release().await;
         }
@@ -197,24 +197,23 @@ impl Watchdog {
     }
 }
 
-/// The files of this daemon: the executable that runs, and its launcher. Installing an older release replaces only the latter.
+/// The executable that this daemon runs.
 #[derive(PartialEq)]
 struct Installed {
     executable: PathBuf,
-    /// The inode and modification time of each file that exists.
-    files: [Option<(u64, i64)>; 2],
+    /// Its inode and modification time, if it exists.
+    identity: Option<(u64, i64)>,
 }
 
 impl Installed {
     fn at(executable: PathBuf) -> Self {
-        let identity = |path: &Path| path.metadata().ok().map(|file| (file.ino(), file.mtime()));
-        let files = [identity(&executable), identity(&executable.with_file_name(crate::NAME))];
-        Self { executable, files }
+        let identity = executable.metadata().ok().map(|file| (file.ino(), file.mtime()));
+        Self { executable, identity }
     }
 
     fn is_replaced(&self) -> bool {
         // The path of an executable that was deleted before does not exist.
-        self.files[0].is_none() || *self != Self::at(self.executable.clone())
+        self.identity.is_none() || *self != Self::at(self.executable.clone())
     }
 }
 

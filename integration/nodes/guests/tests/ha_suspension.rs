@@ -26,7 +26,6 @@ use nix::{
 };
 use playground::Node;
 use serde_json::json;
-use tokio::io::AsyncReadExt as _;
 
 const STORAGE: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images,backup\n\tshared 1\n";
 const TPM: [&str; 2] = ["--tpmstate0", "local:1,version=v2.0"];
@@ -167,18 +166,6 @@ async fn vms_continue_after_an_outage_of_all_links_whatever_they_were_doing() {
     );
     let all = [&plain, &paused, &orphaned, &stuck, &copied];
     done(third, &["suspend", paused.vmid]).await;
-
-    // A guard that only kills, as guestd 0.2.0 starts it, is replaced.
-    let mut command = Command::new(playground::bin_dir().unwrap().join("quorate-guard"));
-    command.arg("--root").arg(first.root().as_path()).arg(first.root().run_dir().join("guests/100"));
-    command.arg(fs::read_to_string(run_file(first, "100", "guard.epoch")).unwrap()).stdout(Stdio::piped());
-    let (mut outdated, guard) = (tokio::process::Command::from(command).spawn().unwrap(), plain.guard());
-    outdated.stdout.take().unwrap().read_u8().await.unwrap();
-    fs::write(run_file(first, "100", "old.pid"), outdated.id().unwrap().to_string()).unwrap();
-    fs::rename(run_file(first, "100", "old.pid"), run_file(first, "100", "guard.pid")).unwrap();
-    // The new guard may have ended it already.
-    let _ = kill(Pid::from_raw(guard.unwrap()), Signal::SIGKILL);
-    wait::until("the outdated guard has ended", async || outdated.try_wait().unwrap().ok_or("it runs")).await;
 
     let outage = async {
         wait::until("the backup reads", async || {

@@ -86,7 +86,7 @@ impl Node {
     }
 
     fn lease_in(&self, epoch: u64, left: Duration) -> Duration {
-        let lease = LocalLease { until: uptime() + left, epoch, revocable: true, ..LocalLease::default() };
+        let lease = LocalLease { until: uptime() + left, epoch, ..LocalLease::default() };
         let (new, path) = (self.path("run/new-lease"), self.path("run/quorate").join(LocalLease::FILE));
         fs::write(&new, lease.print()).and_then(|()| fs::rename(&new, path)).expect("TMPDIR is writable");
         lease.until

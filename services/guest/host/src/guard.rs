@@ -167,11 +167,6 @@ pub fn may_be_guarded(directory: &Path) -> bool {
     found.map_or(true, |guard| guard.as_ref().is_some_and(Process::may_be_active))
 }
 
-/// Whether a guard can suspend. Those of release 0.2.0 only kill.
-pub fn is_current(guard: &Process) -> bool {
-    ["new", "guarded"].iter().any(|value| guard.has_option("--guest", value))
-}
-
 /// Ends the guards of a guest that no longer needs one.
 pub fn disarm(directory: &Path) {
     let _ = fs::remove_file(RuntimeFiles(directory).guard_epoch());

@@ -10,7 +10,7 @@ use guestd_container::Error;
 use quorate_types::Vmid;
 use tokio::time::{Instant, sleep};
 
-use super::{fence::peer_risk, has_watchdog, local_lease};
+use super::{has_watchdog, local_lease};
 use crate::registry::Guests;
 
 /// How long a start waits for the renewal. HA retries it afterwards.
@@ -30,12 +30,7 @@ impl<'a> Admission<'a> {
 
     /// Waits until the container may mount its volumes, and returns whether it is exempt for that.
     pub(crate) async fn wait(&self, risk: Option<String>) -> Result<bool, Error> {
-        let cause = match peer_risk(self.guests) {
-            // This node's had may be of that release, which exempts nothing.
-            Some(_) if has_watchdog(self.guests) => None,
-            peer => risk.or(peer),
-        };
-        let Some(cause) = cause else { return Ok(false) };
+        let Some(cause) = risk else { return Ok(false) };
         self.wait_until(cause, || self.is_exempt()).await.map(|()| true)
     }
 
@@ -110,14 +105,12 @@ mod tests {
     async fn only_a_start_that_a_takeover_could_damage_waits_for_its_exemption() {
         let (_root, guests) = guests("hp1", &FakeStore::default());
         let (vmid, run_dir) = (Vmid::try_from(100).unwrap(), guests.root.run_dir());
-        for (case, risk, revocable, has_watchdog, waits) in [
-            ("with locks", None, true, false, false),
-            ("without locks", Some("rootfs is on NFS 3"), true, false, true),
-            ("a node of an earlier release", None, false, false, true),
-            ("a watchdog", Some("rootfs is on NFS 3"), true, true, true),
-            ("a watchdog and an earlier release", Some("rootfs is on NFS 3"), false, true, false),
+        for (case, risk, has_watchdog, waits) in [
+            ("with locks", None, false, false),
+            ("without locks", Some("rootfs is on NFS 3"), false, true),
+            ("a watchdog", Some("rootfs is on NFS 3"), true, true),
         ] {
-            let mut lease = LocalLease { epoch: 1, revocable, ..LocalLease::default() };
+            let mut lease = LocalLease { epoch: 1, ..LocalLease::default() };
             fs::write(run_dir.join(LocalLease::FILE), lease.print()).unwrap();
             if has_watchdog {
                 fs::write(run_dir.join(watchdog::SOCKET), "").unwrap();

@@ -3,14 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
-    os::unix::fs::MetadataExt as _,
     path::Path,
     sync::Arc,
     time::Duration,
 };
 
-use guestd_container::Container;
 use guestd_host::{
     guard::{self, lasts, record_cause},
     process::Process,
@@ -19,11 +16,11 @@ use guestd_qemu::vm::kill_vm;
 use quorate_daemon::{clock::since_boot, tick};
 use quorate_formats::{
     guest::{
-        VmConfig, VolumeId,
+        VmConfig,
         references::{self, Target},
         runtime::RuntimeFiles,
     },
-    ha::{LocalLease, local_lease::Verdict, watchdog},
+    ha::{LocalLease, local_lease::Verdict},
 };
 use quorate_proto::guest::v1::MountProtection;
 use quorate_types::Vmid;
@@ -44,8 +41,6 @@ const GUARD_TIME: Duration = Duration::from_millis(1400);
 const UNGUARDED_MAX: Duration = Duration::from_secs(15);
 
 pub(super) const LEASE_ENDED: &str = "this node's HA lease has ended";
-const EARLIER_PEER: &str =
-    "a node of an earlier release would not wait for its writes, until that node is upgraded";
 const LEASE_LOST: &str = "this node has lost its HA lease, so another node may have taken the guest over";
 
 /// What is known of the lease epoch in which a guest's guard was armed.
@@ -232,16 +227,6 @@ pub(super) fn kill_for(guests: &Guests, vmid: Vmid, cause: &str) {
     }
 }
 
-/// Why a container's writes could arrive after a takeover, if they could.
-fn late_write_risk(guests: &Guests, container: &Container) -> Option<String> {
-    container.late_write_risk().or_else(|| peer_risk(guests))
-}
-
-/// The risk of late writes that all containers have, if there is one.
-pub(super) fn peer_risk(guests: &Guests) -> Option<String> {
-    (!super::local_lease(guests).revocable).then(|| EARLIER_PEER.to_owned())
-}
-
 /// Whether a takeover waits for the writes of a guarded or [starting](super::exemption) container, or has them rejected.
 pub(crate) fn mount_protection(guests: &Guests, vmid: Vmid) -> Option<MountProtection> {
     // Read first, because a start removes its entry after it has registered the container.
@@ -250,60 +235,46 @@ pub(crate) fn mount_protection(guests: &Guests, vmid: Vmid) -> Option<MountProte
     }
     let container = guests.containers.get(vmid)?;
     guard::find_guard(&guests.guest_run_dir(vmid))?;
-    let is_at_risk = late_write_risk(guests, &container).is_some();
+    let is_at_risk = container.late_write_risk().is_some();
     Some(if is_at_risk { MountProtection::Missing } else { MountProtection::Enabled })
 }
 
 /// Why the end of the lease would kill a guarded guest instead of suspending it, as far as that is known in advance.
 /// With [`MountProtection::Missing`], this is also the cause of that.
 pub(crate) fn fence_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Option<String> {
-    let guard = guard::find_guard(&guests.guest_run_dir(vmid))?;
+    guard::find_guard(&guests.guest_run_dir(vmid))?;
     match guests.containers.get(vmid) {
-        Some(container) => late_write_risk(guests, &container)
-            .or_else(|| container.unsuspendable_cause())
-            .or_else(|| outdated_helper(guests, &guard).map(str::to_owned)),
-        None => vm_kill_reason(guests, vmid, config, &guard).map(str::to_owned),
+        Some(container) => container.late_write_risk().or_else(|| container.unsuspendable_cause()),
+        None => vm_kill_reason(guests, vmid, config).map(str::to_owned),
     }
 }
 
-/// The process of an earlier release because of which a guest with this guard would be killed.
-fn outdated_helper(guests: &Guests, guard: &Process) -> Option<&'static str> {
-    if !guard::is_current(guard) {
-        return Some("its guard is of an earlier release");
-    }
-    // See `watchdog::SOCKET_LINK`.
-    let feeder = fs::metadata(guests.root.run_dir().join(watchdog::SOCKET));
-    feeder.is_ok_and(|socket| socket.nlink() == 1).then_some("the watchdog's feeder is of an earlier release")
-}
-
-fn vm_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig, guard: &Process) -> Option<&'static str> {
+fn vm_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Option<&'static str> {
     if config.values().any(|(key, _)| key.starts_with("hostpci")) {
         Some("a passed-through PCI device cannot be suspended")
     } else if is_unmarkable(config) {
         Some(UNMARKABLE)
     } else {
-        outdated_helper(guests, guard).or_else(|| {
-            irrevocable_lock(guests.vm(vmid)?.qmp.version(), config, super::local_lease(guests).revocable)
-        })
+        irrevocable_lock(guests.vm(vmid)?.qmp.version(), config)
     }
 }
 
 /// Why a frozen QEMU of this version would keep an image lock that no other node can revoke.
-fn irrevocable_lock(version: &str, config: &VmConfig, peers_revoke: bool) -> Option<&'static str> {
+fn irrevocable_lock(version: &str, config: &VmConfig) -> Option<&'static str> {
     if version.split('.').next()?.parse::<u32>().ok()? >= 10 {
         return None;
     }
-    references::active(config).iter().filter(|one| one.is_attached() && !one.is_read_only).find_map(|one| {
-        if one.target == Target::HostPath && !one.text.starts_with("/dev/") {
-            return Some("QEMU before 10.0 cannot release the lock of a file that is not a volume");
-        }
-        (!peers_revoke && one.volume().is_some_and(VolumeId::is_file))
-            .then_some("QEMU before 10.0 cannot release its image locks, and a node of an earlier release cannot revoke them")
-    })
+    references::active(config)
+        .iter()
+        .filter(|one| one.is_attached() && !one.is_read_only)
+        .any(|one| one.target == Target::HostPath && !one.text.starts_with("/dev/"))
+        .then_some("QEMU before 10.0 cannot release the lock of a file that is not a volume")
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::testing::{FakeStore, guests};
 
@@ -418,19 +389,14 @@ mod tests {
 
     #[test]
     fn a_kill_is_predicted_for_a_lock_that_can_be_neither_released_nor_revoked() {
-        for (version, disk, peers_revoke, is_killed) in [
-            ("7.2.22", "nas:100/vm-100-disk-0.raw", true, false),
-            ("7.2.22", "nas:100/vm-100-disk-0.raw", false, true),
-            ("7.2.22", "/nas/a.raw,shared=1", true, true),
-            ("7.2.22", "/dev/sdb,shared=1", false, false),
-            ("10.0.2", "/nas/a.raw,shared=1", false, false),
+        for (version, disk, is_killed) in [
+            ("7.2.22", "nas:100/vm-100-disk-0.raw", false),
+            ("7.2.22", "/nas/a.raw,shared=1", true),
+            ("7.2.22", "/dev/sdb,shared=1", false),
+            ("10.0.2", "/nas/a.raw,shared=1", false),
         ] {
             let config = VmConfig::parse(format!("scsi0: {disk}\n").as_bytes()).unwrap();
-            assert_eq!(
-                irrevocable_lock(version, &config, peers_revoke).is_some(),
-                is_killed,
-                "{version} {disk}"
-            );
+            assert_eq!(irrevocable_lock(version, &config).is_some(), is_killed, "{version} {disk}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Starts the guards of HA guests, and replaces dead, stopped and outdated ones.
+//! Starts the guards of HA guests, and replaces dead and stopped ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,9 +10,7 @@ use std::{
 
 use futures_util::FutureExt as _;
 use guestd_host::{
-    guard::{
-        self, MIN_LEASE_LEFT, arm, find_guard, guard_epoch, guard_pid, is_current, lasts, try_guard_epoch,
-    },
+    guard::{self, MIN_LEASE_LEFT, arm, find_guard, guard_epoch, guard_pid, lasts, try_guard_epoch},
     process::Process,
 };
 use quorate_daemon::{clock::since_boot, telemetry::chain, tick};
@@ -43,13 +41,13 @@ const CHECKS_PER_LISTING: u32 = 5;
 struct SoundGuards(BTreeMap<Vmid, Process>);
 
 impl SoundGuards {
-    /// Whether the guest's guard is alive, not stopped and of this release. A stopped (SIGSTOP) one would fence too late.
+    /// Whether the guest's guard is alive and not stopped. A stopped (SIGSTOP) one would fence too late.
     fn check(&mut self, vmid: Vmid, directory: &Path) -> bool {
         let held = self.0.remove(&vmid).filter(|guard| {
             guard.exited().now_or_never().is_none() && guard_pid(directory) == Some(guard.pid())
         });
         let guard = held.or_else(|| find_guard(directory));
-        let Some(guard) = guard.filter(|guard| guard.is_active() && is_current(guard)) else { return false };
+        let Some(guard) = guard.filter(Process::is_active) else { return false };
         self.0.insert(vmid, guard);
         true
     }
@@ -58,7 +56,6 @@ impl SoundGuards {
 /// Checks all guards periodically, until shutdown.
 pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: CancellationToken) {
     let (mut files, mut sound) = (ConfigFiles::new(&guests), SoundGuards::default());
-    let mut was_revocable = false;
     let (mut turn, mut at_risk) = (0, BTreeSet::new());
     let (mut examiner, mut had_watchdog) = (Examiner::default(), super::has_watchdog(&guests));
     let mut is_first = true;
@@ -79,7 +76,6 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
             }
         }
         let mut lease = super::local_lease(&guests);
-        let kill_reasons_changed = std::mem::replace(&mut was_revocable, lease.revocable) != lease.revocable;
         // The watchdog is a part of each guest's status.
         let has_watchdog = super::has_watchdog(&guests);
         if std::mem::replace(&mut had_watchdog, has_watchdog) != has_watchdog {
@@ -96,11 +92,7 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
             let has_new_guard = check_guard(&guests, vmid, &lease, managed, &mut sound).await;
             let container =
                 guests.containers.get(vmid).filter(|_| guard_epoch(&guests.guest_run_dir(vmid)).is_some());
-            if container.is_some_and(|container| container.scan_mounts())
-                || has_new_guard
-                || has_new_risk
-                || kill_reasons_changed
-            {
+            if container.is_some_and(|container| container.scan_mounts()) || has_new_guard || has_new_risk {
                 guests.notify_changed(vmid);
                 lease = super::local_lease(&guests);
             }
@@ -150,7 +142,7 @@ async fn check_guard(
         None if is_needed && !lease.guarded.contains(&sid) && !is_being_renewed(guests, lease) => {
             return false;
         }
-        // A guest that has continued moves to the current epoch, the only one that release 0.2.0 accepts after a downgrade.
+        // A guest that has continued moves to the current epoch.
         _ if may_run && (is_needed || epoch.is_some()) => lease.epoch,
         // A frozen guest needs a guard to thaw it.
         Some(epoch) if verdict != Verdict::Kill => epoch,
@@ -160,8 +152,7 @@ async fn check_guard(
         return false;
     }
     // The replacement of a dead guard must not wait for the config store.
-    let is_first = epoch.is_none() || find_guard(&directory).is_some_and(|guard| !is_current(&guard));
-    if is_first
+    if epoch.is_none()
         && guests.containers.get(vmid).is_none()
         && let Err(error) = prepare_guard(guests, vmid).await
     {
@@ -190,7 +181,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (directory, vmid) = (directory.path(), Vmid::try_from(100).unwrap());
         let mut command = tokio::process::Command::new("sh");
-        command.args(["-c", "read line"]).arg(directory).args(["--guest", "new"]);
+        command.args(["-c", "read line"]).arg(directory);
         let mut child = command.stdin(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let (pid_file, pid) = (directory.join("guard.pid"), child.id().unwrap().to_string());
         fs::write(&pid_file, &pid).unwrap();

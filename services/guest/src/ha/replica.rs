@@ -59,7 +59,7 @@ pub(crate) async fn promote(
         (None, Some(stored)) if needs_replica => {
             let mut jobs = store::jobs(guests, Read::Local).await?.value.jobs();
             jobs.retain(|job| job.id.vmid == vmid);
-            let recovery = stored.value.recover(owner, &selection, &jobs, node, cluster).map_err(reject)?;
+            let recovery = stored.value.recover(owner, &selection, &jobs, node).map_err(reject)?;
             let age = recovery.age(now).as_secs();
             let warning = format!("its replica is {age} s old; its later writes on '{owner}' are lost");
             (Mode::Scheduled, recovery.record.print(), stored.version, Some(warning))

@@ -115,28 +115,19 @@ pub(crate) async fn selection(guests: &Guests, vmid: Vmid, config: &VmConfig) ->
     Ok(Selection::of(vmid, config, |name| storages.get(name).is_some_and(|storage| storage.is_shared())))
 }
 
-/// What an existing job may assume of the cluster, which was upgraded when the job began.
-///
-/// The config store counts a node that it has not heard since its start as old, as after a power failure. Its level therefore
-/// proves a downgrade only while all nodes take part.
+/// What a job may assume of the cluster.
 pub(crate) async fn cluster(guests: &Guests) -> Result<Cluster, Error> {
-    let (cluster, is_complete, _) = observe_cluster(guests).await?;
-    Ok(Cluster { is_upgraded: cluster.is_upgraded || !is_complete, ..cluster })
-}
-
-/// What a new job may assume of the cluster.
-pub(crate) async fn proven_cluster(guests: &Guests) -> Result<Cluster, Error> {
     Ok(observe_cluster(guests).await?.0)
 }
 
 /// Whether an override lets nodes commit without a majority. It rises as nodes return, so it can outlast that.
 pub(crate) async fn can_minority_commit(guests: &Guests) -> Result<bool, Error> {
-    let (cluster, _, needs_majority) = observe_cluster(guests).await?;
+    let (cluster, needs_majority) = observe_cluster(guests).await?;
     Ok(cluster.is_overridden && !needs_majority)
 }
 
-/// The cluster, whether all its nodes take part in the config store, and whether its quorum needs nodes with a majority of all votes.
-async fn observe_cluster(guests: &Guests) -> Result<(Cluster, bool, bool), Error> {
+/// The cluster, and whether its quorum needs nodes with a majority of all votes.
+async fn observe_cluster(guests: &Guests) -> Result<(Cluster, bool), Error> {
     let Some(conf) = quorate_pki::nodes::cluster_conf(&guests.store, &guests.root).await else {
         return Err(Error::Replication {
             code: Code::FailedPrecondition,
@@ -144,12 +135,9 @@ async fn observe_cluster(guests: &Guests) -> Result<(Cluster, bool, bool), Error
             message: "replication needs a cluster, but this node has no valid corosync.conf".to_owned(),
         });
     };
-    let status = guests.store.status().await?;
-    let is_complete = quorate_client::is_writable(&status)
-        && conf.nodes.iter().all(|node| status.members.contains(&node.id.get()));
     let votes = guests.quorum_status().await?;
     // Under an override, a QDevice's vote no longer proves that this side has the latest writes.
     let node_quorum = votes.quorum.saturating_sub(conf.device_votes().unwrap_or(0));
     let needs_majority = votes.changing_rule.is_none() && node_quorum > conf.expected_votes() / 2;
-    Ok((quorum::for_replication(&votes, status.cluster_level, &conf), is_complete, needs_majority))
+    Ok((quorum::for_replication(&votes, &conf), needs_majority))
 }

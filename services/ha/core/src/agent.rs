@@ -119,7 +119,6 @@ pub struct Agent {
     pinned: BTreeSet<u32>,
     unsuspendable: BTreeMap<String, BTreeSet<u32>>,
     protection: BTreeMap<MountProtection, BTreeSet<u32>>,
-    is_revocable: bool,
     /// The last renewal was acknowledged under an override, and the absent nodes may suffice for a quorum.
     is_minority: bool,
     /// When suspended guests resume although nodes are absent.
@@ -167,7 +166,6 @@ impl Agent {
             pinned: BTreeSet::new(),
             unsuspendable: BTreeMap::new(),
             protection: BTreeMap::new(),
-            is_revocable: false,
             resume_at: None,
             no_room: None,
         }
@@ -176,7 +174,7 @@ impl Agent {
     /// The lifetime for [`Agent::set_lifetime`] if a host shutdown asks for `minimum`. Call it after [`Agent::set_peer`].
     ///
     /// A merge may discard the renewals of a minority under an override, and a manager then waits only for the `usual` lifetime.
-    /// With `two_node`, it waits for the next renewal, or for [`RESTART`] if it is of release 0.2.0.
+    /// With `two_node`, it waits for the next renewal.
     #[must_use]
     pub fn extended_lifetime(&self, usual: Duration, minimum: Duration, quorum: Quorum) -> Duration {
         let is_minority = self.is_minority || matches!(quorum, Quorum::Overridden { may_be_stale: true });
@@ -229,9 +227,9 @@ impl Agent {
         self.pinned = pinned;
     }
 
-    /// Sets the VMIDs of the guests that an expiry would kill, by cause, and [`LocalLease::revocable`].
-    pub fn set_suspension(&mut self, unsuspendable: BTreeMap<String, BTreeSet<u32>>, is_revocable: bool) {
-        (self.unsuspendable, self.is_revocable) = (unsuspendable, is_revocable);
+    /// Sets the VMIDs of the guests that an expiry would kill, by cause.
+    pub fn set_suspension(&mut self, unsuspendable: BTreeMap<String, BTreeSet<u32>>) {
+        self.unsuspendable = unsuspendable;
     }
 
     /// Sets [`AgentStatus::protection`](status::AgentStatus::protection).
@@ -265,7 +263,7 @@ impl Agent {
     }
 
     /// Sets the time that a watchdog needs after the lease's expiry to reset the node. It is added to the published lifetime,
-    /// so managers of every release wait for it, but not to the guards' lease.
+    /// so managers wait for it, but not to the guards' lease.
     pub fn set_fence_delay(&mut self, fence_delay: Duration) {
         self.fence_delay = fence_delay;
     }
@@ -328,7 +326,6 @@ impl Agent {
         self.returned.resume(&self.name, files);
         self.returned.observe(self.last.as_ref().map(|last| last.sent), now + takeover(self.lifetime));
         self.notice_fence(now, files, &mut outputs);
-        self.extend_local_lease(now, &mut outputs);
         self.kill_revoked(now, files, &mut outputs);
         self.expiry.observe(now, &self.lease, processes, |sid| files.owner(sid) == Some(&self.name));
         let host_is_stopping = matches!(self.mode, Mode::Shutdown | Mode::Reboot);
@@ -374,8 +371,7 @@ impl Agent {
             if !is_needed && self.merge.quorum() != Quorum::None {
                 self.returned.trust_idle(now, self.lifetime);
             }
-            // A claim to manage containers is withdrawn, because an agent of release 0.1.0 would keep it after a downgrade.
-            if is_needed || files.manages_containers(&self.name) {
+            if is_needed {
                 self.renew(now, files, guests, clock, &mut outputs);
             }
         }

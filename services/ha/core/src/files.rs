@@ -323,25 +323,6 @@ impl Files {
         (*found == sid).then_some(found.kind())
     }
 
-    /// Whether a node's agent has confirmed that it manages containers. It does so only while one is a resource.
-    #[must_use]
-    pub fn manages_containers(&self, node: &str) -> bool {
-        self.agent(node).is_some_and(|(agent, _)| agent.containers)
-    }
-
-    /// A member whose agent has not confirmed that, if a container is a resource.
-    #[must_use]
-    pub fn lacks_containers<'a>(&self, members: &'a BTreeSet<String>) -> Option<&'a str> {
-        let node = members.iter().find(|node| !self.manages_containers(node))?;
-        self.resources.keys().any(|sid| sid.is_container()).then_some(node)
-    }
-
-    /// Such a member, if it keeps the manager from taking on its first container.
-    #[must_use]
-    pub fn blocks_containers<'a>(&self, members: &'a BTreeSet<String>) -> Option<&'a str> {
-        self.lacks_containers(members).filter(|_| !self.manager.has_containers())
-    }
-
     /// The holder of a guest's lease: the node on which it may have a process. An invalid lease counts as held.
     #[must_use]
     pub fn lease_holder(&self, sid: Sid) -> Option<&str> {

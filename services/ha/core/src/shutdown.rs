@@ -14,7 +14,7 @@ use crate::{
     times::MANAGER_TIMEOUT,
 };
 
-/// How long a shutdown waits for a manager to react. A manager from an older release never does.
+/// How long a shutdown waits for a manager to react.
 pub const NOTICE_TIMEOUT: Duration = MANAGER_TIMEOUT.saturating_mul(2);
 /// How long a shutdown waits for migrations. It must end within `TimeoutStopSec` of quorate-had.service.
 pub const EVACUATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);

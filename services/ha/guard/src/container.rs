@@ -18,7 +18,7 @@ use quorate_formats::{guest::runtime::RuntimeFiles, ha::local_lease::Moment};
 use quorate_lxc::{ContainerFiles, Processes, Suspendable, Volumes};
 use quorate_open_images::Image;
 
-use crate::{links, log, marks::Marks, notes::Notes, process::Process, vm::Conditions};
+use crate::{links, log, marks::Marks, notes::Notes, process::Process};
 
 /// The size and alignment of a direct read.
 const BLOCK: usize = 4096;
@@ -72,12 +72,9 @@ impl Container {
     }
 
     /// Suspends the container, or checks that it still is suspended. The error is the cause for which it must be killed.
-    pub(crate) fn freeze(&mut self, now: Moment, conditions: Conditions) -> Result<(), String> {
+    pub(crate) fn freeze(&mut self, now: Moment) -> Result<(), String> {
         if self.suspendable.is_none() {
             return Err("the container's volumes or settings do not permit a suspension".to_owned());
-        }
-        if !conditions.peers_revoke {
-            return Err("a node of an earlier release would not wait for its writes".to_owned());
         }
         self.marks.cancel_check();
         self.probe = Probe::Due;
@@ -251,10 +248,9 @@ fn read_block(device: &Path) -> Result<(), String> {
 }
 
 /// Whether the container with this run directory can run, or has a volume to which the kernel may write after a takeover.
-/// `peers_wait`: every node waits for its image locks.
-pub(crate) fn may_write(directory: &Path, peers_wait: bool) -> io::Result<bool> {
+pub(crate) fn may_write(directory: &Path) -> io::Result<bool> {
     let files = ContainerFiles(directory);
-    let is_silenced = peers_wait && files.silenced().exists();
+    let is_silenced = files.silenced().exists();
     for mark in files.monitor_marks() {
         if Process::open(&files.pid(), &mark)?.is_some() {
             return Ok(

@@ -9,10 +9,9 @@
 //! Its clock counts suspended time, so the guard fires immediately after a resume. It blocks all signals, and locks its
 //! memory and uses real-time priority where permitted.
 //!
-//! Usage: `quorate-guard --root ROOT DIRECTORY EPOCH [--guest new|guarded]`, with the node's root, the guest's run directory, and
-//! its lease epoch. For a guest that is `guarded` already, it arms without a lease too. Without `--guest`, as guestd 0.2.0 starts
-//! it, it kills instead of freezing. Prints `armed` when ready. Exit codes: 0 the guest has exited, 1 setup failed, 3 there is no
-//! lease.
+//! Usage: `quorate-guard --root ROOT DIRECTORY EPOCH --guest new|guarded`, with the node's root, the guest's run directory, and
+//! its lease epoch. For a guest that is `guarded` already, it arms without a lease too. Prints `armed` when ready.
+//! Exit codes: 0 the guest has exited, 1 setup failed, 3 there is no lease.
 
 mod container;
 mod links;
@@ -26,10 +25,7 @@ mod watchdog;
 use std::{
     fs,
     io::{self, Write as _},
-    os::{
-        fd::{AsFd as _, AsRawFd, RawFd},
-        unix::fs::MetadataExt as _,
-    },
+    os::fd::{AsFd as _, AsRawFd, RawFd},
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
@@ -60,11 +56,7 @@ use thread_priority::{
 };
 use tokio::io::{Interest, unix::AsyncFd};
 
-use crate::{
-    container::Container,
-    predecessor::Predecessor,
-    vm::{Conditions, Vm},
-};
+use crate::{container::Container, predecessor::Predecessor, vm::Vm};
 
 /// Interval between reads of the lease file while the guest is fenced.
 const FENCED_INTERVAL: Duration = Duration::from_millis(200);
@@ -74,8 +66,6 @@ const NO_LEASE: u8 = 3;
 /// The value of `--guest`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
-    /// The option is missing.
-    KillOnly,
     New,
     Guarded,
 }
@@ -94,7 +84,6 @@ pub fn main() -> ExitCode {
         }
         [_, root, directory, epoch, options @ ..] => {
             let mode = match options.iter().map(|option| option.to_str()).collect::<Vec<_>>()[..] {
-                [] => Mode::KillOnly,
                 [Some("--guest"), Some("new")] => Mode::New,
                 [Some("--guest"), Some("guarded")] => Mode::Guarded,
                 _ => return usage(),
@@ -112,7 +101,7 @@ pub fn main() -> ExitCode {
 
 fn usage() -> ExitCode {
     eprintln!(
-        "usage: quorate-guard --root ROOT DIRECTORY EPOCH [--guest new|guarded] (started by guestd for each HA guest)"
+        "usage: quorate-guard --root ROOT DIRECTORY EPOCH --guest new|guarded (started by guestd for each HA guest)"
     );
     eprintln!("       quorate-guard --root ROOT --watchdog DEVICE (started by had)");
     ExitCode::FAILURE
@@ -208,7 +197,6 @@ struct Guard {
     guest: Guest,
     sid: Sid,
     epoch: u64,
-    mode: Mode,
     run_dir: PathBuf,
 }
 
@@ -216,13 +204,6 @@ impl Guard {
     /// Freezes or thaws the guest, and returns the time until the next step. The error is the cause for which it must be killed.
     fn step(&mut self, lease: &LocalLease, now: Moment) -> Result<Duration, String> {
         let ended = |cause: &str| format!("this node's HA lease has ended, and {cause}");
-        let feeder = fs::metadata(self.run_dir.join(SOCKET)).ok();
-        // See `SOCKET_LINK`. Such a feeder would reset the host, with all its other guests.
-        if feeder.as_ref().is_some_and(|socket| socket.nlink() == 1)
-            && (lease.epoch != self.epoch || lease.step_left(now).is_zero())
-        {
-            return Err(ended("the watchdog's feeder is of an earlier release"));
-        }
         let left = match (lease.verdict(self.sid, self.epoch, now), &mut self.guest) {
             (Verdict::Run(left), _) => left.min(POLL_INTERVAL),
             (Verdict::Exempt, _) => POLL_INTERVAL,
@@ -230,14 +211,10 @@ impl Guard {
                 return Err("this node has lost its HA lease, so another node may have taken the guest over"
                     .to_owned());
             }
-            (Verdict::Suspend, _) if self.mode == Mode::KillOnly => {
-                return Err(ended("its guard was started by an earlier release"));
-            }
             (Verdict::Suspend, guest) => {
-                let conditions = Conditions { has_watchdog: feeder.is_some(), peers_revoke: lease.revocable };
                 let frozen = match guest {
-                    Guest::Vm(vm) => vm.freeze(now, conditions),
-                    Guest::Container(container) => container.freeze(now, conditions),
+                    Guest::Vm(vm) => vm.freeze(now, self.run_dir.join(SOCKET).exists()),
+                    Guest::Container(container) => container.freeze(now),
                 };
                 return frozen.map(|()| FENCED_INTERVAL).map_err(|cause| ended(&cause));
             }
@@ -253,7 +230,7 @@ impl Guard {
 async fn guard(root: &Path, directory: &Path, epoch: u64, mode: Mode) -> io::Result<ExitCode> {
     let sid = sid_of(directory).ok_or_else(|| io::Error::other("the directory's name is not a VMID"))?;
     let mut guard =
-        Guard { guest: Guest::open(directory, sid)?, sid, epoch, mode, run_dir: root.join("run/quorate") };
+        Guard { guest: Guest::open(directory, sid)?, sid, epoch, run_dir: root.join("run/quorate") };
     let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
     let timer = register(Timer(TimerFd::new(ClockId::CLOCK_BOOTTIME, flags)?))?;
     let mut cache = LeaseCache::default();

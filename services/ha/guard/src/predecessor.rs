@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Signal, getpid};
+use rustix::process::Signal;
 
 use crate::process::{Process, live_threads};
 
@@ -24,8 +24,7 @@ impl Predecessor {
     /// Call this before reporting to guestd, which then replaces the PID file.
     pub(crate) fn find(directory: &Path) -> io::Result<Option<Self>> {
         let guard = Process::open(&directory.join("guard.pid"), &directory.to_string_lossy())?;
-        // guestd 0.2.0 writes the file before the guard is armed.
-        Ok(guard.filter(|guard| guard.pid != getpid()).map(Self))
+        Ok(guard.map(Self))
     }
 
     /// Returns once it executes no more code. One that has not exited after SIGKILL is in a system call, and never returns from it.

@@ -26,15 +26,6 @@ use crate::{
 /// The time that QEMU gets to stop. A kill after it still precedes the takeover and the shortest watchdog timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The node and cluster conditions that decide whether a guest can stay suspended.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Conditions {
-    /// The node has a watchdog, which resets it for a write that is stuck in the kernel.
-    pub(crate) has_watchdog: bool,
-    /// Every node that could take the guest over revokes its suspension notes, and waits for a container's image locks.
-    pub(crate) peers_revoke: bool,
-}
-
 /// A guarded VM.
 pub(crate) struct Vm {
     vmid: u32,
@@ -81,7 +72,7 @@ impl Vm {
     }
 
     /// Freezes the VM, or checks that it still is frozen. The error is the cause for which it must be killed.
-    pub(crate) fn freeze(&mut self, now: Moment, conditions: Conditions) -> Result<(), String> {
+    pub(crate) fn freeze(&mut self, now: Moment, has_watchdog: bool) -> Result<(), String> {
         let activity = self.qemu.stop();
         self.signal_swtpm(Signal::STOP);
         self.marks.cancel_check();
@@ -105,8 +96,8 @@ impl Vm {
             });
             self.suspension = Some(started.map_err(|error| format!("its disks cannot be watched: {error}"))?);
         }
-        self.verify(now, activity, conditions)?;
-        self.kill_cause(conditions).map_or(Ok(()), Err)
+        self.verify(now, activity, has_watchdog)?;
+        self.kill_cause().map_or(Ok(()), Err)
     }
 
     /// Also works for a QEMU that has crashed or was killed, and whose exit waits for a storage.
@@ -124,12 +115,12 @@ impl Vm {
             .ok()?
     }
 
-    fn verify(&mut self, now: Moment, activity: Activity, conditions: Conditions) -> Result<(), String> {
+    fn verify(&mut self, now: Moment, activity: Activity, has_watchdog: bool) -> Result<(), String> {
         let is_protected =
             || self.suspension.as_ref().is_some_and(|(files, _)| files.are_locked_on_servers(self.qemu.pid));
         let problem = match activity {
             Activity::Running => "its QEMU did not stop in time",
-            Activity::Stopping if conditions.has_watchdog && !is_protected() => {
+            Activity::Stopping if has_watchdog && !is_protected() => {
                 "its QEMU waits for a storage, for which the watchdog would reset the node"
             }
             Activity::Stopping | Activity::Stopped => {
@@ -141,15 +132,15 @@ impl Vm {
         if is_overdue { Err(problem.to_owned()) } else { Ok(()) }
     }
 
-    fn kill_cause(&self, conditions: Conditions) -> Option<String> {
+    fn kill_cause(&self) -> Option<String> {
         let (files, notes) = self.suspension.as_ref()?;
         if files.has_passthrough {
             return Some("a passed-through PCI device cannot be suspended".to_owned());
         }
         let mut locked = files.images.iter().filter(|image| image.blocks_takeover());
-        match locked.find(|image| !conditions.peers_revoke || !image.is_volume()) {
+        match locked.find(|image| !image.is_volume()) {
             Some(image) => Some(format!(
-                "its lock on {} would block a takeover, and not every node can revoke it",
+                "its lock on {} would block a takeover, and no other node can revoke it",
                 image.path.display()
             )),
             None => notes.kill_cause(),

@@ -25,8 +25,8 @@ const CONCURRENCY: usize = 4;
 /// The guests that no target accepts, each with the obstacles of its planned move.
 pub(super) type Immovable = BTreeMap<u32, String>;
 
-/// Whether migrationd's checks apply to a move, and are free of side effects. HA relocates a container on shared storage without
-/// migrationd, and release 0.1, which reports no resources, locks the guest for a check.
+/// Whether migrationd's checks apply to a move. HA relocates a container on shared storage without
+/// migrationd, and a node that reports no resources has no guestd to ask.
 pub(super) fn applies(model: &Cluster, planned: &Move) -> bool {
     let is_ha_container =
         model.guests.get(&planned.vmid).is_none_or(|guest| guest.is_ha && guest.needs.is_container);

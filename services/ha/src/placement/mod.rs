@@ -142,15 +142,11 @@ impl Service {
 /// The model for the failover capacity. HA recovers a container only on a node whose agent manages containers.
 fn failover_model(view: &View, request: &api::GetCapacityRequest) -> placement_core::Cluster {
     // A plan also lists the nodes that only a stopped guest names.
-    let mut model = if request.summary_only {
+    if request.summary_only {
         view.inputs.failover_model(&view.snapshot.files, &view.cluster.nodes, &view.cluster.members)
     } else {
         view.model()
-    };
-    for (name, node) in &mut model.nodes {
-        node.lacks_lxc |= !view.snapshot.files.manages_containers(name);
     }
-    model
 }
 
 /// Rejects a change of `ha/resources.cfg` that starts a guest against `require-failover-capacity`. The caller holds the

@@ -4,9 +4,6 @@ use corosync_conf::ClusterConf;
 use quorate_formats::replication::promotion::{Cluster, QuorumRule};
 use quorate_proto::quorum::v1::{QuorumStatus, quorum_node::State};
 
-/// The lowest protocol level of the config store that no node of release 0.2.0 has.
-const UPGRADED_LEVEL: u32 = 3;
-
 /// Whether `two_node` is in force.
 #[must_use]
 pub fn is_two_node(status: &QuorumStatus) -> bool {
@@ -56,10 +53,10 @@ pub fn loss_without(status: &QuorumStatus, leaving: &[&str]) -> Option<String> {
 
 /// What disk replication may assume of the cluster.
 ///
-/// `cluster_level` is from configd's status. `stored` is the config store's corosync.conf; a quorum that it does not explain
+/// `stored` is the config store's corosync.conf; a quorum that it does not explain
 /// rests on a local file, and counts as an override.
 #[must_use]
-pub fn for_replication(status: &QuorumStatus, cluster_level: u32, stored: &ClusterConf) -> Cluster {
+pub fn for_replication(status: &QuorumStatus, stored: &ClusterConf) -> Cluster {
     let rule = match &status.device {
         _ if is_two_node(status) || stored.quorum.two_node => QuorumRule::TwoNode,
         Some(device) if device.algorithm == "lms" => QuorumRule::Lms,
@@ -75,11 +72,7 @@ pub fn for_replication(status: &QuorumStatus, cluster_level: u32, stored: &Clust
         Some(rule) => !rule.forced,
         None => 2 * votes > u64::from(stored.expected_votes()),
     };
-    Cluster {
-        rule,
-        is_upgraded: cluster_level >= UPGRADED_LEVEL,
-        is_overridden: status.expected_override.is_some() || (status.quorate && !is_explained),
-    }
+    Cluster { rule, is_overridden: status.expected_override.is_some() || (status.quorate && !is_explained) }
 }
 
 #[cfg(test)]
@@ -132,15 +125,14 @@ mod tests {
         );
         let stored = ClusterConf::parse(&text).unwrap();
         let status = |members: usize| QuorumStatus { device: None, ..ring(&vec![(1, ""); members], 1) };
-        let healthy = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
-        assert_eq!(for_replication(&status(2), 3, &stored), healthy);
-        assert_eq!(for_replication(&status(1), 3, &stored), Cluster { is_overridden: true, ..healthy });
-        assert_eq!(for_replication(&status(2), 2, &stored), Cluster { is_upgraded: false, ..healthy });
+        let healthy = Cluster { rule: QuorumRule::Majority, is_overridden: false };
+        assert_eq!(for_replication(&status(2), &stored), healthy);
+        assert_eq!(for_replication(&status(1), &stored), Cluster { is_overridden: true, ..healthy });
         let forced = QuorumStatus { expected_override: Some(ExpectedOverride::default()), ..status(2) };
-        assert!(for_replication(&forced, 3, &stored).is_overridden);
+        assert!(for_replication(&forced, &stored).is_overridden);
         let mut lms = status(2);
         lms.device.get_or_insert_default().algorithm = "lms".into();
-        assert_eq!(for_replication(&lms, 3, &stored).rule, QuorumRule::Lms);
+        assert_eq!(for_replication(&lms, &stored).rule, QuorumRule::Lms);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use quorate_formats::{
     guest::VmConfig,
     replication::{
         self, Config, JobId, Mode, Removal, Selection,
-        promotion::{Cluster, Obstacle, QuorumRule, Rejection},
+        promotion::Rejection,
         scheduled::{JobState, Record, Replica},
     },
     settings::{Finding, check_file},
@@ -15,7 +15,6 @@ use quorate_types::Vmid;
 
 use crate::syntax::seeded;
 
-const CLUSTER: Cluster = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
 const DISK: &str = "scsi0: zfs:vm-100-disk-0\n";
 
 fn id(text: &str) -> JobId {
@@ -169,7 +168,7 @@ fn format_1_of_the_scheduled_record_is_stable_and_a_newer_one_is_rejected() {
 fn a_guest_is_recovered_only_on_a_complete_replica_of_its_present_volumes() {
     let jobs = config("100-0;target hp2|100-1;target hp3;disable 1").jobs();
     let recover = |record: &Record, owner: &str, guest: &str, target: &str| {
-        record.recover(owner, &select(guest), &jobs, target, CLUSTER)
+        record.recover(owner, &select(guest), &jobs, target)
     };
     let recovery = recover(&record(), "hp1", DISK, "hp2").unwrap();
     assert_eq!(recovery.age(1600).as_secs(), 600);
@@ -192,8 +191,6 @@ fn a_guest_is_recovered_only_on_a_complete_replica_of_its_present_volumes() {
     let mut replaced = record();
     assert!(replaced.forget_volume("zfs:vm-100-disk-0"));
     assert!(matches!(recover(&replaced, "hp1", DISK, "hp2"), Err(Rejection::VolumeMissing(_))));
-    let mixed = Cluster { is_upgraded: false, ..CLUSTER };
-    assert_eq!(record().recover("hp1", &select(DISK), &jobs, "hp2", mixed), Err(Obstacle::OldRelease.into()));
 }
 
 #[test]
@@ -204,7 +201,7 @@ fn after_a_shutdown_only_a_run_that_began_later_lets_ha_use_the_replica() {
     let jobs = config("100-0;target hp2").jobs();
     let mut recover_after = |change: &dyn Fn(&mut JobState)| {
         change(record.jobs.get_mut(&0).unwrap());
-        record.recover("hp1", &select(DISK), &jobs, "hp2", CLUSTER).map(|recovery| recovery.time)
+        record.recover("hp1", &select(DISK), &jobs, "hp2").map(|recovery| recovery.time)
     };
     let waits = Err(Rejection::LastRunMissing { node: "hp2".into() });
     assert_eq!(recover_after(&|state| state.fail(2001, 30, "offline")), waits);

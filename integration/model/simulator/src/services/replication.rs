@@ -33,8 +33,7 @@ const PROPERTY: &str = "P23 a takeover and a commit of stale exclude each other"
 /// The duration of the primary's fault, in milliseconds. It outlasts a takeover, also with a QDevice.
 const ABSENCE: u64 = 50_000;
 /// No story with a replica has an override, or a rule under which the config store can fork.
-pub(super) const CLUSTER: Cluster =
-    Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
+pub(super) const CLUSTER: Cluster = Cluster { rule: QuorumRule::Majority, is_overridden: false };
 
 /// How the two commits meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

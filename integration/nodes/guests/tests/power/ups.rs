@@ -104,9 +104,8 @@ async fn with_two_node_the_lease_covers_the_shutdown_and_the_failover_needs_no_o
 
     begin_power_off(busy);
     lease_is(busy, 900..).await;
-    // An absent node may come back as release 0.2.0, whose manager waits only for ten minutes.
     cut_power(&[peer]).await;
-    lease_is(busy, 500..=600).await;
+    lease_is(busy, 800..).await;
     peer.start().await.expect("the node starts");
     lease_is(busy, 900..).await;
     // The peer starts no guest before it has seen a renewal with a later timestamp than at the nodes' meeting.

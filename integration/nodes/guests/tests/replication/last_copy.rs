@@ -72,7 +72,7 @@ async fn a_job_without_a_record_does_not_choose_between_two_copies(lab: &Lab) {
     assert_eq!(fs::read(&newer).expect("the other copy was kept"), [7; 512]);
 }
 
-/// A restarted config store has not heard the absent node, and reports the level of release 0.2.0.
+/// The restarted config store has not heard the absent node.
 async fn ha_recovers_a_guest_whose_node_does_not_return_after_a_power_failure(lab: &Lab) {
     let Replicated { primary, replica, vmid } = Replicated::start(lab, "100").await;
     let third = lab.node(3);

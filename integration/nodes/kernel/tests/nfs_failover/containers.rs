@@ -47,7 +47,7 @@ fn write_lease(left: Duration) {
 
 fn lease(left: Duration) -> LocalLease {
     let guarded = ["ct:100".parse().expect("a valid ID")].into();
-    LocalLease { until: uptime() + left, epoch: 1, guarded, revocable: true, ..LocalLease::default() }
+    LocalLease { until: uptime() + left, epoch: 1, guarded, ..LocalLease::default() }
 }
 
 fn exempt() {

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
     use crate::promotion::QuorumRule;
 
-    const CLUSTER: Cluster = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
+    const CLUSTER: Cluster = Cluster { rule: QuorumRule::Majority, is_overridden: false };
 
     fn check(config: &str) -> Result<Vec<Slot>, Vec<Ineligible>> {
         let config = VmConfig::parse(config.as_bytes()).unwrap();

@@ -93,7 +93,7 @@ pub(super) fn recorded(definition: &Definition, guest: &Guest, context: &Context
         omitted.map(|it| format!("{it} is not replicated, so HA cannot use the replica")).collect();
     let obstacle = match job.mode {
         Mode::Sync => of_sync(&mut status, guest, context.cluster),
-        Mode::Scheduled => of_scheduled(&mut status, job, guest, context.cluster),
+        Mode::Scheduled => of_scheduled(&mut status, job, guest),
     };
     let obstacle = match context.nodes.get(target) {
         _ if job.removal.is_some() => {
@@ -142,7 +142,7 @@ fn of_sync(status: &mut ReplicationJob, guest: &Guest, cluster: Cluster) -> Opti
 }
 
 /// The same for a scheduled job.
-fn of_scheduled(status: &mut ReplicationJob, job: &Job, guest: &Guest, cluster: Cluster) -> Option<String> {
+fn of_scheduled(status: &mut ReplicationJob, job: &Job, guest: &Guest) -> Option<String> {
     let record = guest.records.scheduled.as_ref().map(|stored| &stored.value);
     let new = scheduled::JobState::default();
     let state = record.and_then(|record| record.jobs.get(&job.id.number)).unwrap_or(&new);
@@ -157,7 +157,7 @@ fn of_scheduled(status: &mut ReplicationJob, job: &Job, guest: &Guest, cluster: 
         state.last_attempt.and_then(|_| Duration::from_millis(state.duration_ms).try_into().ok());
     (status.failures, status.error) = (state.failures, state.error.clone());
     let jobs = std::slice::from_ref(job);
-    match record.map(|it| it.recover(&status.source, &guest.selection, jobs, &status.target, cluster)) {
+    match record.map(|it| it.recover(&status.source, &guest.selection, jobs, &status.target)) {
         Some(Ok(_)) => None,
         None | Some(Err(Rejection::NoReplica { .. })) => {
             Some(format!("node '{}' has no complete replica yet", status.target))

@@ -79,7 +79,7 @@ fn status_of(file: &str, records: Records, is_target_online: bool) -> (replicati
         selection: Selection::of(id().vmid, &config, |_| false),
         records,
     };
-    let cluster = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
+    let cluster = Cluster { rule: QuorumRule::Majority, is_overridden: false };
     let nodes = [("hp1".to_owned(), true), ("hp2".to_owned(), is_target_online)].into();
     let status = status::recorded(&definition, &guest, &Context { cluster, nodes });
     (definition.job.unwrap(), status)

@@ -13,7 +13,7 @@ use quorate_proto::guest::v1::{
 use quorate_types::{Reason, Vmid};
 use replication_core::scheduled::{Snapshot, Volume};
 use tokio::{io::AsyncWriteExt as _, time::timeout};
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::{
     datasets::describe_kept,
@@ -74,10 +74,6 @@ impl Target {
 
     fn error(&self, status: &Status) -> Error {
         let (node, reason) = (&self.node, reason_of(status).unwrap_or(Reason::ReplicationFailed));
-        if status.code() == Code::Unimplemented || reason == Reason::NodeOutdated {
-            let cause = format!("node '{node}' cannot receive ZFS snapshots; upgrade it first");
-            return crate::replication::rejected(self.vmid, Reason::NodeOutdated, cause);
-        }
         Error::Replication {
             code: status.code(),
             reason,

@@ -31,7 +31,7 @@ pub(super) async fn disks(
     vmid: Vmid,
     config: &VmConfig,
 ) -> Result<BTreeMap<String, String>, Error> {
-    let cluster = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
+    let cluster = Cluster { rule: QuorumRule::Majority, is_overridden: false };
     let allows_async_state = allows_async_state(guests, vmid).await?;
     let found = select(guests, (vmid, GuestKind::Vm, config), cluster, None, allows_async_state).await?;
     found.map_err(|reasons| {
@@ -103,7 +103,7 @@ pub(crate) async fn check(
     if loaded.kind == GuestKind::Vm {
         apply_supported_pending(&mut config);
     }
-    let cluster = store::proven_cluster(guests).await?;
+    let cluster = store::cluster(guests).await?;
     let found =
         select(guests, (vmid, loaded.kind, &config), cluster, Some(target), allows_async_state).await?;
     let disks = found.map_err(|reasons| rejected(vmid, Reason::ReplicationUnsupported, reasons))?;

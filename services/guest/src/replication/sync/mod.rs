@@ -48,7 +48,7 @@ use quorate_proto::guest::v1::{
 };
 use quorate_types::{Reason, Vmid};
 use replication_core::{Mismatch, Record};
-use tonic::{Code, Status};
+use tonic::Status;
 
 pub(crate) use self::{
     control::{WritePermit, allow_write, freeze, launch, migration_ended, receive, suspend, switchover},
@@ -85,10 +85,6 @@ async fn inspect_peer(
 
 /// The failure of a call to that node.
 pub(crate) fn peer_error(vmid: Vmid, node: &str, status: Status) -> Error {
-    if status.code() == Code::Unimplemented {
-        let cause = format!("node '{node}' does not support synchronous replication; upgrade it");
-        return rejected(vmid, Reason::ReplicationUnsupported, cause);
-    }
     let reason = quorate_daemon::status::reason_of(&status).filter(|reason| {
         matches!(reason, Reason::ReplicaVolumeExists | Reason::ReplicaDiverged | Reason::ReplicaCopyInvalid)
     });

@@ -118,8 +118,6 @@ pub(super) async fn corrected_record(
     let outdated = record.next_generation(Cause::Outdated, now());
     let is_trusted = record.state != State::Stale || record.is_clean;
     let is_unreplicated = round::live_vm(guests, vmid).is_some_and(|vm| !vm.replication.is_enabled());
-    // A node of an earlier release runs the VM without the record.
-    let has_old_node = driver.settings.lock().cluster.is_some_and(|cluster| !cluster.is_upgraded);
     let may_be_alone = is_replica || is_primary && record.state == State::Current;
     let is_alone = may_be_alone && local::is_alone(guests, vmid, &record).await?;
     let next = if is_replica && is_alone && record.is_diverged {
@@ -127,9 +125,7 @@ pub(super) async fn corrected_record(
         None
     } else if is_replica && is_alone && migration_source(guests, vmid).await?.as_ref() != Some(&guests.node) {
         Some(Record { is_diverged: true, ..outdated })
-    } else if is_primary && (is_alone || is_unreplicated && is_trusted)
-        || (is_primary || is_replica) && has_old_node && is_trusted
-    {
+    } else if is_primary && (is_alone || is_unreplicated && is_trusted) {
         Some(outdated)
     } else {
         None

@@ -8,8 +8,7 @@
 //! A long lease or an exemption ends in two steps, so that a failed renewal costs the guests nothing. Renewals repeat it until
 //! one is acknowledged. Only then is it withdrawn.
 //!
-//! A lease of more than [`RESTART`], for a slow guest's shutdown, reaches the guards as an extension, which needs no agent. Those of
-//! release 0.2.0 treat it as stale, so they get it in steps, which need no quorum.
+//! A lease of more than [`RESTART`], for a slow guest's shutdown, reaches the guards as an extension, which needs no agent.
 //!
 //! While the local replica is a learner, it cannot write, and its files are stale or missing. A touch of the file then takes the
 //! place of a renewal: it restarts the managers' wait and changes nothing else, so it extends only the time of the local lease.
@@ -29,10 +28,8 @@ use crate::{
 
 /// How long renewals stay reduced after a full config store has rejected one.
 const SHRINK_PERIOD: Duration = Duration::from_secs(30);
-/// One step of a long lease. It is below [`RESTART`], because a reader may sample its clock before it reads the file.
-const STEP: Duration = Duration::from_secs(590);
-/// The remaining local lease at which the next step is due.
-const STEP_THRESHOLD: Duration = Duration::from_secs(300);
+/// The most that `until` of a long lease lies ahead. It is below [`RESTART`], because a reader may sample its clock before it reads the file.
+const UNTIL_MAX: Duration = Duration::from_secs(590);
 
 /// The guests of a renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,15 +73,6 @@ impl Agent {
         (self.lease.until, self.lease.extended_until) = (Moment::ZERO, Moment::ZERO);
         self.last = None;
         Output::PublishLease(self.lease.clone())
-    }
-
-    /// Passes the next step of an extension on to guards of release 0.2.0. An expired or fenced lease needs a new epoch instead.
-    pub(super) fn extend_local_lease(&mut self, now: Moment, outputs: &mut Vec<Output>) {
-        let has_step = self.lease.extended_until > self.lease.until && !self.lease.left(now).is_zero();
-        if has_step && self.lease.step_left(now) <= STEP_THRESHOLD {
-            self.lease.until = self.lease.extended_until.min(now + STEP);
-            outputs.push(Output::PublishLease(self.lease.clone()));
-        }
     }
 
     /// Revokes the guests that a merge has given to another node, and kills all revoked ones.
@@ -143,12 +131,8 @@ impl Agent {
             _ if guests.dependent.is_empty() && self.lease.guarded.is_empty() => {
                 (AgentState::WaitForAgentLock, Duration::ZERO, IDLE)
             }
-            // Guards of release 0.2.0 do not support exemptions.
+            // The length of this lease shows guestd that no agent renews it.
             Mode::Restart => (AgentState::Active, RESTART, RENEW),
-            // A merge may discard the renewal, and that node's manager then waits only for `RESTART`.
-            _ if self.peer.may_be_outdated(files, self.merge.quorum()) => {
-                (AgentState::Active, self.lifetime, RENEW)
-            }
             _ => (AgentState::Active, self.lifetime + self.extra_lifetime, RENEW),
         };
         let (fence_delay, _) = self.reset_delays();
@@ -292,7 +276,7 @@ impl Agent {
                     .base_lifetime()
                     .saturating_sub(self.reset_delays().0)
                     .min(renewal.lifetime)
-                    .min(STEP);
+                    .min(UNTIL_MAX);
                 self.lease.until = self.lease.until.max(renewal.sent + lifetime);
                 self.record_override();
                 self.trust_members(&renewal);
@@ -384,17 +368,15 @@ impl Agent {
             self.lease.epoch = renewal.epoch;
         }
         self.record_override();
-        // A stopped agent cannot extend the local lease in steps.
-        let step = if renewal.status.mode == Mode::Restart { RESTART } else { STEP };
-        self.lease.until = renewal.sent + renewal.lifetime.min(step);
+        let limit = if renewal.status.mode == Mode::Restart { RESTART } else { UNTIL_MAX };
+        self.lease.until = renewal.sent + renewal.lifetime.min(limit);
         self.lease.extended_until =
-            if renewal.lifetime > step { renewal.sent + renewal.lifetime } else { Moment::ZERO };
+            if renewal.lifetime > limit { renewal.sent + renewal.lifetime } else { Moment::ZERO };
         self.trust_members(&renewal);
         self.lease.guarded.clone_from(&renewal.covered);
         self.listed.clone_from(&renewal.covered);
         self.lease.exempt.clone_from(&renewal.status.exempt);
         self.grant_deferral(renewal.terms.clone());
-        self.lease.revocable = self.is_revocable;
         (self.last, self.resume_at) = (Some(renewal), None);
         vec![Output::PublishLease(self.lease.clone())]
     }

@@ -16,13 +16,12 @@ use crate::{
 };
 
 /// The key in `lrm_status` for the VMIDs of the guests that have a process, or a command in flight. A value that is not an array
-/// means that the list did not fit. Release 0.2.0 writes none, which counts as an empty list.
+/// means that the list did not fit.
 const RUNNING: &str = "running";
 /// The key in `lrm_status` for the VMIDs of the guests that must not start yet. A value that is not an array means all guests.
 const AWAITED: &str = "awaited";
-/// The key in `lrm_status` for the timestamp, in whole minutes, of the renewal that wrote both lists. Older releases copy
-/// unknown keys into their renewals, so the lists count only while it matches the file's timestamp. A manager and guestd
-/// preserve both. Seconds would turn every heartbeat into a change that all nodes must parse.
+/// The key in `lrm_status` for the timestamp, in whole minutes, of the renewal that wrote both lists. Release 0.2.1 ignores
+/// the lists unless it matches the file's timestamp. Seconds would turn every heartbeat into a change that all nodes must parse.
 const LISTED_MINUTE: &str = "listed_minute";
 
 /// The other node of a cluster with `two_node`.
@@ -55,12 +54,6 @@ impl Peer {
         self.name.is_some()
     }
 
-    /// Whether its manager may be of release 0.2.0, which waits only for [`RESTART`](crate::times::RESTART) after a merge. A
-    /// later one waits for a renewal, and its agent writes the lists. An absent node may have been downgraded since it wrote them.
-    pub(super) fn may_be_outdated(&self, files: &Files, quorum: Quorum) -> bool {
-        self.name.as_ref().is_some_and(|name| quorum != Quorum::WholePair || !has_current_lists(files, name))
-    }
-
     pub(super) fn set_waits_for_all(&mut self, waits_for_all: bool) {
         self.waits_for_all = waits_for_all;
     }
@@ -83,7 +76,7 @@ impl Peer {
             && let Some((own, _)) = files.agent(node)
         {
             self.is_after_boot = !has_renewed;
-            if has_renewed && has_current_lists(files, node) {
+            if has_renewed {
                 self.is_unknown = own.other.get(AWAITED).is_some_and(|list| !list.is_array());
                 self.strays =
                     files.resources().keys().copied().filter(|sid| lists(own, AWAITED, *sid)).collect();
@@ -111,12 +104,11 @@ impl Peer {
         if std::mem::take(&mut self.is_unknown) {
             self.strays = files.resources().keys().copied().collect();
         }
-        let is_current = has_current_lists(files, name);
         self.strays.retain(|sid| {
             let is_fenced = agent.state == AgentState::Fenced && agent.guarded.contains(sid);
             // From then on, the guest lease excludes a second start.
             let has_lease = files.lease_holder(*sid) == Some(name.as_str());
-            !is_fenced && !has_lease && is_current && lists(agent, RUNNING, *sid)
+            !is_fenced && !has_lease && lists(agent, RUNNING, *sid)
         });
     }
 
@@ -162,12 +154,6 @@ pub(super) fn stamped(mut status: AgentStatus) -> AgentStatus {
         status.other.insert(LISTED_MINUTE.to_owned(), (status.timestamp / 60).into());
     }
     status
-}
-
-/// Whether a node's lists were written in the same minute as its last renewal.
-fn has_current_lists(files: &Files, node: &str) -> bool {
-    let minute = files.agent(node).and_then(|(agent, _)| agent.other.get(LISTED_MINUTE)?.as_u64());
-    minute == Some(files.timestamp(&agent_path(node)) / 60)
 }
 
 /// Shortens the lists in a renewal that must not grow, and omits those that `stored` does not have.

@@ -297,20 +297,6 @@ fn a_host_shutdown_does_not_stop_a_guest_that_has_migrated() {
 }
 
 #[test]
-fn an_idle_agent_withdraws_its_claim_to_manage_containers() {
-    let (mut files, path) = (Files::default(), status::agent_path("hp1"));
-    files.write(&path, &status::print(&AgentStatus { containers: true, ..AgentStatus::default() }));
-    let round = |files: &Files| {
-        let mut agent = Agent::new("hp1", RENEW, LocalLease::default());
-        agent.round(RENEW, files, &BTreeMap::new(), 0)
-    };
-    let outputs = round(&files);
-    let [Output::Write(Edit::Put { text, .. })] = &outputs[..] else { panic!("{outputs:?}") };
-    files.write(&path, text);
-    assert!(!files.manages_containers("hp1") && round(&files).is_empty());
-}
-
-#[test]
 fn an_offline_migration_waits_until_the_vm_has_stopped_and_released_its_lease() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Migrate));
     let mut manager = files.manager().clone();

@@ -262,9 +262,7 @@ impl Manager {
             // Agents are idle without resources, so they get a grace period when the first one appears.
             self.writable_since = None;
         }
-        if !has_work
-            || !(self.is_acting_master(now, old, cluster) || self.replaces_old_release(files, cluster))
-        {
+        if !has_work || !self.is_acting_master(now, old, cluster) {
             return Vec::new();
         }
         let put =
@@ -364,14 +362,6 @@ impl Manager {
         }
     }
 
-    /// Whether this node takes over from a master that would leave the containers unmanaged.
-    fn replaces_old_release(&self, files: &Files, cluster: &ClusterView) -> bool {
-        !files.manages_containers(&files.manager().master_node)
-            && cluster.members.iter().find(|node| files.manages_containers(node)) == Some(&self.name)
-            && files.manager().has_containers()
-            && files.resources().keys().any(|sid| sid.is_container())
-    }
-
     /// Whether this node acts as master: it already is, or the master has left or is unresponsive. Two masters are safe.
     fn is_acting_master(&self, now: Moment, old: &ManagerStatus, cluster: &ClusterView) -> bool {
         if !cluster.members.contains(&self.name) {
@@ -449,8 +439,7 @@ impl Round<'_> {
                 || Vmid::try_from(vmid).is_ok_and(|vmid| resources.contains_key(&vmid.into()))
         };
         self.new.fenced.retain(|vmid, _| exists(*vmid));
-        let admits_containers = self.files.blocks_containers(&self.cluster.members).is_none();
-        for (sid, resource) in resources.iter().filter(|(sid, _)| admits_containers || !sid.is_container()) {
+        for (sid, resource) in resources {
             let known = self.new.service_status.get(sid).cloned();
             let mut service = known.unwrap_or_else(|| Service {
                 node: self.files.owner(*sid).unwrap_or_default().to_owned(),

@@ -37,7 +37,6 @@ pub(super) fn build(
             Some(Health::Online) if is_active => NodeState::Available,
             Some(Health::Online | Health::Frozen | Health::GracePeriod) => NodeState::NotReady,
         };
-        node.lacks_lxc |= !files.manages_containers(name);
     }
     for (sid, service) in &status.service_status {
         let Some(resource) = files.resources().get(sid) else { continue };

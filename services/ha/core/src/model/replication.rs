@@ -127,7 +127,7 @@ impl Replication {
                 Err(rejection) => return Err(explain(record, &rejection)),
             },
             Record::Scheduled(record) => {
-                let recovery = record.recover(owner, selection, self.jobs(*vmid), target, cluster);
+                let recovery = record.recover(owner, selection, self.jobs(*vmid), target);
                 let recovery = recovery.map_err(|rejection| rejection.to_string())?;
                 (recovery.record.print(), Some(recovery.time))
             }

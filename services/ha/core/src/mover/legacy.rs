@@ -1,6 +1,6 @@
 //! Keeps the set of nodes in maintenance in `ha/manager_status` equal to that in the mover's file.
 //!
-//! The managers of all releases obey the former, and older nodes change it through `ha/crm_commands`. The mover writes both files
+//! The manager obeys the former, and `ha/crm_commands` can change it. The mover writes both files
 //! in one transaction, so any difference is such a request.
 
 use std::collections::BTreeSet;
@@ -44,7 +44,7 @@ impl Pass<'_> {
         is_stale(self.view.files, &self.file)
     }
 
-    /// Applies the requests of older releases, and forgets the nodes that are no longer in the cluster.
+    /// Applies the requests that were made to the manager, and forgets the nodes that are no longer in the cluster.
     pub(super) fn adopt_legacy_requests(&mut self) {
         let (manager, nodes) = (self.view.files.manager(), self.view.nodes);
         for name in self.file.nodes.keys().filter(|name| !nodes.contains(*name)) {

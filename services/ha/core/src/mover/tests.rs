@@ -437,7 +437,7 @@ fn the_policy_covers_an_ha_guest_once_failed_migrations_have_blocked_it() {
 }
 
 #[test]
-fn older_releases_share_the_mode() {
+fn the_mode_in_the_managers_files_is_adopted() {
     let mut world = World::new(3, &[(100, "n1", 1)]);
     world.write(
         MANAGER,
@@ -458,7 +458,7 @@ fn older_releases_share_the_mode() {
         "a reset ends nothing"
     );
 
-    // An older master has applied a command; then one waits in the queue, as without HA resources.
+    // The master has applied a command; then one waits in the queue, as without HA resources.
     let text = world.files.text(MANAGER).replace(r#"["n1"]"#, "[]");
     world.write(MANAGER, Some(&text));
     world.run(30);

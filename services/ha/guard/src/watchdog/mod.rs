@@ -72,7 +72,7 @@ fn connection_to_had() -> io::Result<UnixStream> {
     Ok(had)
 }
 
-/// Replaces the socket, which never has a single link meanwhile: guards would take it for that of release 0.2.0.
+/// Replaces the socket, which never has a single link meanwhile: see [`SOCKET_LINK`].
 fn listen(socket: &Path, link: &Path) -> io::Result<UnixListener> {
     let _ = fs::remove_file(socket);
     let _ = fs::remove_file(link);

@@ -54,7 +54,7 @@ impl Survivors {
             // A guest that cannot be inspected counts as running.
             if matches!(lease.verdict(sid, epoch, now), Verdict::Suspend | Verdict::Kill)
                 && (vm_may_write(&directory).unwrap_or(true)
-                    || container::may_write(&directory, lease.revocable).unwrap_or(true))
+                    || container::may_write(&directory).unwrap_or(true))
             {
                 return Some(sid.vmid().to_string());
             }

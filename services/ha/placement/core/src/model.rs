@@ -31,7 +31,7 @@ impl Cluster {
         self.guests.get(&vmid).is_some_and(|guest| guest.needs.disks.iter().any(|disk| self.is_local(disk)))
     }
 
-    /// Whether HA copies a guest's local volumes when it moves it. The agent of release 0.1, which reports no memory, cannot.
+    /// Whether HA copies a guest's local volumes when it moves it. That needs the guestd of its node, which reports the memory.
     #[must_use]
     pub fn ha_copies_volumes(&self, vmid: u32) -> bool {
         let node = self.guests.get(&vmid).and_then(|guest| self.nodes.get(&guest.node));

@@ -3,8 +3,7 @@
 //! It is a small file under `/run` that is replaced atomically. Guards read it once a second, so they fence their guests even if
 //! no daemon is alive. A missing or invalid file counts as a revoked lease; [`LeaseCache`] bridges failed reads.
 //!
-//! Guards up to release 0.2.0 read only `until_ms`, `epoch` and `guarded`. They kill a guest that a newer guard would suspend or exempt.
-//! They also treat more than [`RESTART`] as stale, so a longer lease has its end in `extended_until_ms`, and `until_ms` follows in steps.
+//! A time of more than [`RESTART`] ahead marks a stale file, so a longer lease has its end in `extended_until_ms`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,8 +52,6 @@ pub struct LocalLease {
     pub grace: Duration,
     /// Guests that no manager takes over until the watchdog has had the time to reset the node.
     pub watched: BTreeSet<Sid>,
-    /// Every member can revoke a suspended copy through the guest's storage, and waits for a container's image locks.
-    pub revocable: bool,
 }
 
 /// What the lease means for one guarded guest.
@@ -98,7 +95,8 @@ impl LocalLease {
             ("deferred", print_sids(&self.deferred)),
             ("grace_ms", self.grace.as_millis().to_string()),
             ("watched", print_sids(&self.watched)),
-            ("revocable", u8::from(self.revocable).to_string()),
+            // Without it, a guard of release 0.2.1 kills a container instead of suspending it.
+            ("revocable", "1".to_owned()),
             ("guarded", print_sids(&self.guarded)),
         ])
     }
@@ -127,7 +125,6 @@ impl LocalLease {
             deferred: parse_sids(value("deferred").unwrap_or_default()),
             grace: moment(value("grace_ms").unwrap_or_default()),
             watched: parse_sids(value("watched").unwrap_or_default()),
-            revocable: value("revocable") == Some("1"),
         }
     }
 
@@ -176,12 +173,6 @@ impl LocalLease {
     #[must_use]
     pub fn end(&self) -> Moment {
         self.until.max(self.extended_until)
-    }
-
-    /// The remaining time as release 0.2.0 reads it, which knows no extension.
-    #[must_use]
-    pub fn step_left(&self, now: Moment) -> Duration {
-        self.left(now).min(self.until.saturating_sub(now))
     }
 }
 
@@ -313,7 +304,6 @@ mod tests {
                 deferred: guarded.iter().copied().take(2).collect(),
                 grace: Duration::from_millis((until / 7).into()),
                 watched: guarded.iter().copied().skip(2).collect(),
-                revocable: until % 3 == 0,
                 guarded,
             };
             prop_assert_eq!(LocalLease::parse(&lease.print()), lease);
@@ -378,7 +368,6 @@ mod tests {
         let at = Duration::from_secs;
         let lease = LocalLease { until: at(1000), extended_until: at(5000), ..LocalLease::default() };
         assert_eq!([399, 400, 2000].map(|now| lease.left(at(now))), [0, 4600, 3000].map(at));
-        assert_eq!([399, 400, 2000].map(|now| lease.step_left(at(now))), [0, 600, 0].map(at));
 
         let mut cache = LeaseCache::default();
         cache.update(at(2000), Ok(lease.print().into_bytes()));

@@ -38,11 +38,11 @@ pub struct Node {
     pub enabled: bool,
     /// How far it has come.
     pub phase: Phase,
-    /// Who last enabled or disabled it; empty if that was done through an older release.
+    /// Who last enabled or disabled it; empty if that was done through the HA manager.
     pub user: String,
     /// When it was enabled or disabled.
     pub since: u64,
-    /// It was enabled through an older release, whose maintenance moves only HA guests.
+    /// It was enabled through the HA manager, whose maintenance moves only HA guests.
     pub ha_only: bool,
     /// The guests that the user chose to leave running.
     pub leave: BTreeSet<u32>,

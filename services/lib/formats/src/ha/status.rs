@@ -1,9 +1,7 @@
 //! `ha/manager_status` and `nodes/NODE/lrm_status`: JSON with the keys of Proxmox VE and some of Quorate's own. Unknown keys
 //! survive a rewrite.
 //!
-//! Release 0.1.0 knows no format versions, and reads a file with `ct:100` in a known key as empty. So the manager's file has its
-//! containers under a key of their own, which that release preserves. An agent's file has them as bare VMIDs in the usual keys,
-//! which that release replaces: after a downgrade, no stale claim that a container is guarded may remain.
+//! The manager's file has its containers under a key of their own. An agent's file has them as bare VMIDs in the usual keys.
 
 use std::{
     borrow::Cow,
@@ -296,7 +294,7 @@ pub struct AgentStatus {
     /// Why commands are being retried, by their IDs. Informational.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub waiting: BTreeMap<String, String>,
-    /// The agent manages containers. Written only while a container is an HA resource.
+    /// Set while a container is an HA resource. A manager of release 0.2.1 gives no container to a node without it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub containers: bool,
     /// Unknown keys.

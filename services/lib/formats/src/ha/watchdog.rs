@@ -7,8 +7,8 @@ use std::{path::PathBuf, time::Duration};
 
 /// The name of the feeder's socket in the node's `run/quorate`.
 pub const SOCKET: &str = "ha-watchdog";
-/// A hard link to [`SOCKET`], by which a feeder shows that it accepts suspended and exempt guests. That of release 0.2.0 resets
-/// the host for them, and its socket has a single link.
+/// A hard link to [`SOCKET`], by which a feeder shows that it accepts suspended and exempt guests. The guards of release 0.2.1
+/// and the package's `preinst` require it.
 pub const SOCKET_LINK: &str = "ha-watchdog.2";
 /// The byte with which had asks the feeder to disarm the watchdog and exit.
 pub const RELEASE: u8 = b'V';

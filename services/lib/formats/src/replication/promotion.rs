@@ -30,8 +30,6 @@ pub enum QuorumRule {
 pub struct Cluster {
     /// From corosync.conf.
     pub rule: QuorumRule,
-    /// No node runs release 0.2.0 or an earlier one.
-    pub is_upgraded: bool,
     /// The quorum rests on `pvecm expected` or on a local corosync.conf.
     pub is_overridden: bool,
 }
@@ -47,9 +45,6 @@ pub enum Obstacle {
         "a QDevice with the algorithm lms can give its vote to an outdated node; use ffsplit, or remove the QDevice"
     )]
     Lms,
-    /// A node runs an old release.
-    #[error("a node runs release 0.2.0 or earlier; upgrade all nodes")]
-    OldRelease,
 }
 
 /// Why a guest cannot move to a replica, in either mode. The caller prefixes the message with the guest.
@@ -149,7 +144,7 @@ impl Cluster {
         match self.rule {
             QuorumRule::TwoNode => Some(Obstacle::TwoNode),
             QuorumRule::Lms => Some(Obstacle::Lms),
-            QuorumRule::Majority | QuorumRule::FfSplit => (!self.is_upgraded).then_some(Obstacle::OldRelease),
+            QuorumRule::Majority | QuorumRule::FfSplit => None,
         }
     }
 }
@@ -225,7 +220,7 @@ mod tests {
     use super::*;
     use crate::guest::VmConfig;
 
-    const HEALTHY: Cluster = Cluster { rule: QuorumRule::FfSplit, is_upgraded: true, is_overridden: false };
+    const HEALTHY: Cluster = Cluster { rule: QuorumRule::FfSplit, is_overridden: false };
 
     #[test]
     fn only_a_current_replica_is_promoted() {
@@ -281,7 +276,6 @@ mod tests {
         for (cluster, expected) in [
             (Cluster { rule: QuorumRule::TwoNode, ..HEALTHY }, Obstacle::TwoNode.into()),
             (Cluster { rule: QuorumRule::Lms, ..HEALTHY }, Obstacle::Lms.into()),
-            (Cluster { is_upgraded: false, ..HEALTHY }, Obstacle::OldRelease.into()),
             (Cluster { is_overridden: true, ..HEALTHY }, Rejection::Overridden { primary: "hp1".into() }),
         ] {
             assert_eq!(promote(&current, "hp2", cluster), Err(expected));

@@ -12,11 +12,7 @@ use std::{
 use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Job, Mode, Selection,
-    promotion::{Cluster, Obstacle, Rejection},
-    rename,
-};
+use super::{Job, Mode, Selection, promotion::Rejection, rename};
 
 /// The longest stored error, in bytes.
 const ERROR_MAX: usize = 1024;
@@ -147,12 +143,7 @@ impl Record {
         selection: &Selection,
         jobs: &[Job],
         target: &str,
-        cluster: Cluster,
     ) -> Result<Recovery, Rejection> {
-        // Such a node changes volumes without a trace in the record, and would not roll back.
-        if !cluster.is_upgraded {
-            return Err(Obstacle::OldRelease.into());
-        }
         if self.source != owner {
             return Err(Rejection::OtherOwner { owner: owner.to_owned(), recorded: self.source.clone() });
         }

@@ -54,7 +54,7 @@ impl World {
         let (peer, renewed) = (1 - node, files.renewed[1 - node]);
         let is_fenced = self.tick > renewed + TAKEOVER;
         if is_fenced && files.owner() == peer {
-            let cluster = Cluster { rule: self.store.rule, is_upgraded: true, is_overridden: false };
+            let cluster = Cluster { rule: self.store.rule, is_overridden: false };
             let Ok(record) = promote(&files.record, NAMES[node], cluster) else { return false };
             let (expected, purpose) = (files.record.sequence, Purpose::Takeover { renewed });
             self.transact(node, Transaction { expected, record: Rc::new(record), purpose });

@@ -144,10 +144,6 @@ async fn decide(guests: &Guests, id: JobId, selection: &Selection) -> Result<Pro
     let to = state.target.clone();
     let replica = state.replica.as_ref().ok_or_else(|| reject(Rejection::NoReplica { node: to.clone() }))?;
     selection.check_within(&replica.volumes).map_err(reject)?;
-    // An earlier release would start the guest without the rollback that the record asks for.
-    if !cluster.is_upgraded {
-        return Err(reject(promotion::Obstacle::OldRelease.into()));
-    }
     let record = Stored { value: stored.value.taken_over(&to).print(), version: stored.version };
     Ok(Promotion {
         from: stored.value.source.clone(),

@@ -6,9 +6,8 @@ use crate::local_lease::Verdict;
 /// The lifetime for a guest with `down=3600`.
 const LONG: Duration = Duration::from_secs(3640);
 
-/// The statuses of a node of this release and of 0.2.0.
-const CURRENT_PEER: &str = r#"{"state":"active","timestamp":130,"running":[],"listed_minute":2}"#;
-const OLD_PEER: &str = r#"{"state":"active","timestamp":130}"#;
+/// The status of the other node with `two_node`.
+const PEER: &str = r#"{"state":"active","timestamp":130,"running":[],"listed_minute":2}"#;
 
 fn running() -> BTreeMap<Sid, Process> {
     BTreeMap::from([(sid(), Process { guarded: true })])
@@ -36,12 +35,11 @@ fn shutting_down_with(peer: Option<&str>, quorum: Quorum) -> (Agent, Files) {
     (agent, files)
 }
 
-/// Fails all renewals from second `from` on. Returns the time at which a guard of any release fences the guest.
+/// Fails all renewals from second `from` on. Returns the time at which a guard fences the guest.
 fn fenced_at(agent: &mut Agent, files: &Files, from: u32) -> Moment {
     let mut file = agent.lease().clone();
     for now in (from..4000).step_by(10).map(|second| second * S) {
-        if file.step_left(now).is_zero() {
-            assert!(file.left(now).is_zero(), "only a guard of release 0.2.0 fences it at {now:?}");
+        if file.left(now).is_zero() {
             return now;
         }
         for output in agent.round(now, files, &running(), 0) {
@@ -64,7 +62,7 @@ fn without_quorum_the_guest_runs_for_exactly_the_published_lifetime() {
 
 #[test]
 fn the_guest_keeps_the_published_lifetime_if_the_agent_dies() {
-    for peer in [None, Some(CURRENT_PEER)] {
+    for peer in [None, Some(PEER)] {
         let (agent, files) = shutting_down(peer);
         assert_eq!(files.agent("hp1").unwrap().0.lifetime(), LONG);
         let (file, end) = (LocalLease::parse(&agent.lease().print()), 100 * S + LONG);
@@ -108,14 +106,14 @@ fn a_fence_ends_the_extension() {
 
 #[test]
 fn a_renewal_is_not_stale_for_a_guard_that_has_sampled_its_clock_before_it() {
-    for peer in [None, Some(OLD_PEER)] {
+    for peer in [None, Some(PEER)] {
         let (agent, _) = shutting_down(peer);
-        assert_eq!(agent.lease().step_left(99 * S), 591 * S);
+        assert_eq!(agent.lease().left(99 * S), LONG + S);
     }
 }
 
 #[test]
-fn no_step_revives_an_expired_lease() {
+fn no_round_revives_an_expired_lease() {
     let (mut agent, files) = shutting_down(None);
     agent.round(100 * S + LONG, &files, &running(), 0);
     assert_eq!(agent.lease().until, 690 * S);
@@ -123,23 +121,12 @@ fn no_step_revives_an_expired_lease() {
 }
 
 #[test]
-fn with_two_node_the_lease_ends_within_the_other_managers_wait_after_a_merge() {
-    for (case, peer, lifetime) in [
-        ("it waits for a renewal", CURRENT_PEER, LONG),
-        ("release 0.2.0", OLD_PEER, RESTART),
-        ("it has gone back to 0.2.0", CURRENT_PEER.replace("130", "190").as_str(), RESTART),
-        ("its release is unknown", "", RESTART),
-    ] {
-        let (mut agent, files) = shutting_down(Some(peer));
-        assert_eq!(fenced_at(&mut agent, &files, 110), 100 * S + lifetime, "{case}");
-    }
-}
-
-#[test]
-fn with_two_node_an_absent_node_may_have_gone_back_to_an_older_release() {
-    for quorum in [Quorum::Partial, Quorum::UnsyncedPair, Quorum::Overridden { may_be_stale: true }] {
-        let (mut agent, files) = shutting_down_with(Some(CURRENT_PEER), quorum);
-        assert_eq!(fenced_at(&mut agent, &files, 110), 100 * S + RESTART, "{quorum:?}");
+fn with_two_node_the_guest_runs_for_the_published_lifetime_too() {
+    for quorum in
+        [Quorum::WholePair, Quorum::Partial, Quorum::UnsyncedPair, Quorum::Overridden { may_be_stale: true }]
+    {
+        let (mut agent, files) = shutting_down_with(Some(PEER), quorum);
+        assert_eq!(fenced_at(&mut agent, &files, 110), 100 * S + LONG, "{quorum:?}");
     }
 }
 

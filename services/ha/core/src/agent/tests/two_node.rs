@@ -231,33 +231,6 @@ fn a_renewal_before_the_first_status_of_quorumd_keeps_the_list_and_the_wait() {
 }
 
 #[test]
-fn a_list_that_an_older_release_has_copied_expires_with_its_minute() {
-    for did_fit in [true, false] {
-        let mut pair = Pair::new();
-        pair.peer_renews(RUNS);
-        if !did_fit {
-            pair.edit_peer(omit_list);
-        }
-        // Release 0.2.0 renews with a new timestamp and the stored unknown keys.
-        pair.edit_peer(|agent| agent.timestamp = 179);
-        assert!(!pair.starts(), "the list is from second 120");
-        pair.edit_peer(|agent| agent.timestamp = 180);
-        assert!(pair.starts(), "did_fit: {did_fit}");
-    }
-}
-
-#[test]
-fn a_wait_that_an_older_release_has_copied_is_not_continued() {
-    for (timestamp, starts) in [(0, false), (60, true)] {
-        let mut pair = Pair::new();
-        let own = AgentStatus { timestamp, ..pair.files.agent("hp1").unwrap().0.clone() };
-        pair.files.write(&status::agent_path("hp1"), &status::print(&own));
-        pair.restart_alone();
-        assert_eq!(pair.starts(), starts, "timestamp: {timestamp}");
-    }
-}
-
-#[test]
 fn a_renewal_with_a_list_is_still_a_heartbeat_and_does_not_grow_in_a_full_store() {
     let (mut pair, path) = (Pair::new(), status::agent_path("hp2"));
     pair.peer_renews(&[]);

@@ -127,7 +127,7 @@ fn a_guest_that_a_rule_keeps_from_starting_moves_only_on_request_and_never_start
 }
 
 #[test]
-fn a_node_of_the_first_release_is_not_asked_to_copy_disks() {
+fn a_node_that_reports_no_resources_is_not_asked_to_copy_disks() {
     let mut lab = lab("vm:100", "started");
     Arc::make_mut(&mut lab.cluster.inputs.facts).nodes.remove("hp2");
     command(&mut lab, "enable-node-maintenance hp2");

@@ -14,7 +14,7 @@ const SYNC: &str = "priv/quorate/replication/sync/100.json";
 const SCHEDULED: &str = "priv/quorate/replication/scheduled/100.json";
 const LEASE_FILE: &str = "priv/lease/100";
 const VOLUME: &str = "lvm:vm-100-disk-0";
-const HEALTHY: Cluster = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
+const HEALTHY: Cluster = Cluster { rule: QuorumRule::Majority, is_overridden: false };
 
 fn current() -> Record {
     Record { volumes: [VOLUME.to_owned()].into(), ..Record::new("hp2", "hp3", 0, 1).syncing().current() }
@@ -103,7 +103,6 @@ fn without_a_usable_replica_the_guest_waits_for_its_node() {
         (other_volume.print(), Some(HEALTHY), "lacks volume"),
         ("{".to_owned(), Some(HEALTHY), "is damaged"),
         (current().print(), Some(Cluster { is_overridden: true, ..HEALTHY }), "overridden"),
-        (current().print(), Some(Cluster { is_upgraded: false, ..HEALTHY }), "0.2.0"),
         (current().print(), None, "does not know"),
     ] {
         let mut lab = lab(SYNC, &record);
@@ -133,17 +132,14 @@ fn an_exempt_guest_is_not_promoted() {
 
 #[test]
 fn a_guest_is_exempt_unless_it_can_be_taken_over_or_soon_can() {
-    let old = Cluster { is_upgraded: false, ..HEALTHY };
     for (path, record, cluster, is_exempt) in [
         (SYNC, current().print(), HEALTHY, false),
         (SYNC, current().print(), Cluster { is_overridden: true, ..HEALTHY }, false),
         (SYNC, stale().syncing().print(), HEALTHY, false),
         (SYNC, stale().print(), HEALTHY, true),
         (SYNC, "{".to_owned(), HEALTHY, true),
-        (SYNC, current().print(), old, true),
         (SYNC, current().print(), Cluster { rule: QuorumRule::TwoNode, ..HEALTHY }, true),
         (SCHEDULED, snapshots(), HEALTHY, false),
-        (SCHEDULED, snapshots(), old, true),
         (SCHEDULED, scheduled::Record::new("hp2").print(), HEALTHY, true),
     ] {
         let mut lab = lab(path, &record);

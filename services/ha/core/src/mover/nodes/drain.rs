@@ -63,7 +63,7 @@ impl Pass<'_> {
                 progress =
                     only(State::Left, if progress.state == State::Left { &progress.cause } else { "" });
             } else if node.ha_only && !guest.is_ha() {
-                let cause = "maintenance was enabled through an older release, which moves only HA guests";
+                let cause = "maintenance was enabled through the HA manager, which moves only HA guests";
                 progress = only(State::Left, cause);
             } else if node.shut_down.contains(&vmid) || node.restart.contains(&vmid) {
                 to_stop.push((vmid, guest, progress));
