@@ -17,11 +17,6 @@ pub(crate) fn report(replica: &Replica) -> (bool, String) {
         return (false, String::new());
     }
     let state = if is_full { "full" } else { "nearly full" };
-    let effect = if is_full && !replica.has_reserve() {
-        ", which blocks HA failover while a member runs an older release"
-    } else {
-        ""
-    };
     let usage = format!("{bytes} of {} bytes, {entries} of {} entries", limits.total, limits.entries);
-    (is_full, format!("the config store is {state} ({usage}){effect}"))
+    (is_full, format!("the config store is {state} ({usage})"))
 }

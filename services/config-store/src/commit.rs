@@ -7,8 +7,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use config_store_core::{Applied, Level, Operation, OperationError, RequestId};
-use corosync_conf::{ClusterConf, ConfError};
+use config_store_core::{Applied, Operation, OperationError, RequestId};
+use corosync_conf::ClusterConf;
 use quorate_daemon::{
     client::{self, DaemonChannel},
     trace_context,
@@ -132,26 +132,7 @@ impl Committer {
         if let Some(unnamed) = conf.unnamed_node() {
             return Err(Error::ConfNotRunnable(unnamed.to_string()));
         }
-        self.check_syntax_level(&conf).await?;
         self.check_with_ring(corosync_conf, until).await
-    }
-
-    /// Rejects syntax that release 0.1.0 cannot read while a member may run it. Syntax that the current file has already
-    /// passes, so that an offline node of unknown release does not block its own removal.
-    async fn check_syntax_level(&self, new: &ClusterConf) -> Result<(), Error> {
-        let path = COROSYNC_CONF.parse().expect("a plain name is a path");
-        let current = read::get(&self.view.tree(), &path).ok().map(|(_, content)| content);
-        let current = current.and_then(|content| ClusterConf::parse(&String::from_utf8_lossy(&content)).ok());
-        let in_use = current.map(|conf| conf.newer_syntax).unwrap_or_default();
-        let is_new =
-            |one: &&ConfError| !in_use.iter().any(|old| old.key == one.key && old.reason == one.reason);
-        let Some(first) = new.newer_syntax.iter().find(is_new) else { return Ok(()) };
-        if self.replica.status().await?.cluster_level > u32::from(Level::BASE.get()) {
-            return Ok(());
-        }
-        Err(Error::ConfNotRunnable(format!(
-            "a member may still run release 0.1.0 (see 'pvecm cfg status'), which cannot use {first}"
-        )))
     }
 
     /// Checks whether this node's ring could run with a corosync.conf.

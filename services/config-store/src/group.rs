@@ -3,21 +3,15 @@
 //! A task for each keeps the stream open: it connects, joins, forwards batches, and reports a lost stream. Messages
 //! queued on a lost stream are dropped; the consumer starts over on the next one.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use quorate_daemon::{
-    Root,
-    backoff::Backoff,
-    client::{DaemonChannel, GROUPS, PING_TIMEOUT, RING, daemon_channel},
-    local_stream::LocalStream,
-    rpc::duplex,
-};
-use quorate_proto::membership::v1::{
-    Delivery, GroupEvent, GroupRequest, GroupResponse, group_request,
-    membership_service_client::MembershipServiceClient,
-};
+use quorate_daemon::{backoff::Backoff, client::PING_TIMEOUT, local_stream::LocalStream, rpc::duplex};
+use quorate_proto::membership::v1::{Delivery, GroupEvent, GroupRequest, GroupResponse, group_request};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -29,8 +23,6 @@ pub(crate) const CONFIG_GROUP: &str = "quorate_config_v1";
 pub(crate) const STATUS_GROUP: &str = "quorate_status_v1";
 /// Maximum messages per multicast request, to stay within membershipd's size limit.
 const MESSAGES_PER_REQUEST: usize = 32;
-/// Largest gRPC message: the deliveries of one token visit.
-const RESPONSE_MAX: usize = 64 << 20;
 
 /// A request to a group.
 #[derive(Debug)]
@@ -54,24 +46,10 @@ pub(crate) enum GroupInput {
     Lost,
 }
 
-/// The two transports to membershipd's ring thread.
-#[derive(Clone)]
-pub(crate) struct Ring {
-    socket: PathBuf,
-    /// For a membershipd of 0.2.0, which lacks that socket.
-    channel: DaemonChannel,
-}
-
-impl Ring {
-    pub(crate) fn new(root: &Root) -> Self {
-        Self { socket: root.socket(RING), channel: daemon_channel(root, GROUPS) }
-    }
-}
-
 /// Keeps the group joined until shutdown; `rejoin` ends the current membership, and the next begins once `is_wanted` is true.
 pub(crate) async fn keep_joined(
     group: &'static str,
-    ring: Ring,
+    socket: PathBuf,
     inputs: mpsc::Sender<GroupInput>,
     rejoin: Arc<Notify>,
     mut is_wanted: watch::Receiver<bool>,
@@ -84,7 +62,7 @@ pub(crate) async fn keep_joined(
             if is_wanted.wait_for(|is_wanted| *is_wanted).await.is_err() {
                 return std::future::pending().await;
             }
-            join_once(group, &ring, &inputs).await
+            join_once(group, &socket, &inputs).await
         };
         let outcome = tokio::select! {
             outcome = join => outcome,
@@ -111,7 +89,7 @@ pub(crate) async fn keep_joined(
 
 async fn join_once(
     group: &'static str,
-    ring: &Ring,
+    socket: &Path,
     inputs: &mpsc::Sender<GroupInput>,
 ) -> Result<(), Status> {
     let join = group_request::Join {
@@ -126,14 +104,8 @@ async fn join_once(
     let requests = stream::iter([group_request::Request::Join(join)])
         .chain(UnboundedReceiverStream::new(outgoing).map(in_requests).flat_map(stream::iter))
         .map(|request| GroupRequest { request: Some(request) });
-    let connection = LocalStream::try_connect(&ring.socket)
-        .inspect_err(|error| tracing::debug!(%error, group, "cannot connect to ring.sock; using gRPC"));
-    let Ok(connection) = connection else {
-        let mut client = MembershipServiceClient::new(ring.channel.clone())
-            .max_decoding_message_size(RESPONSE_MAX)
-            .max_encoding_message_size(RESPONSE_MAX);
-        return deliver(messages, client.group(requests).await?.into_inner(), inputs).await;
-    };
+    let connection = LocalStream::try_connect(socket)
+        .map_err(|error| Status::unavailable(format!("cannot connect to {}: {error}", socket.display())))?;
     let (sender, mut responses) = duplex::split(connection, PING_TIMEOUT);
     let receive = async {
         // The first response only confirms the join.

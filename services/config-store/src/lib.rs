@@ -233,7 +233,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         let unused = (group_inputs, status_inputs, quorum_inputs, conf_inputs);
         tasks.spawn("local-mode", local_mode::run(unused, mounted.clone(), view.clone(), flushed.clone()));
     } else {
-        let ring = group::Ring::new(&daemon.root);
+        let ring = daemon.root.socket(quorate_daemon::client::RING);
         let join = |name, inputs, rejoin, is_wanted| {
             group::keep_joined(name, ring.clone(), inputs, rejoin, is_wanted, flushed.clone())
         };

@@ -140,6 +140,7 @@ fn quorum_metadata(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> Vec<(
 pub(crate) fn state_reason(replica: &Replica, votes: Option<&QuorumStatus>, store: Option<&str>) -> String {
     match replica.state() {
         State::Local | State::Synced => String::new(),
+        State::Synchronising if !replica.outdated().is_empty() => outdated(replica, votes),
         State::Synchronising if !replica.incompatible().is_empty() => incompatible(replica, votes),
         State::Synchronising if replica.catch_up_progress().is_some() => {
             "this replica is catching up; the other nodes are writable".to_owned()
@@ -161,8 +162,21 @@ fn incompatible(replica: &Replica, votes: Option<&QuorumStatus>) -> String {
     )
 }
 
+/// Names the members that are too old to synchronize with this release.
+fn outdated(replica: &Replica, votes: Option<&QuorumStatus>) -> String {
+    let named = |node: u32| votes.map_or_else(|| format!("node {node}"), |votes| name(node, votes));
+    let names: Vec<String> = replica.outdated().iter().map(|node| named(node.get())).collect();
+    format!(
+        "{}: rejected, because this release cannot synchronize with 0.2.0 or earlier; install 0.2.1 there first",
+        names.join(", ")
+    )
+}
+
 /// Names the nodes that hold the cluster level back; empty if none.
 pub(crate) fn level_note(replica: &Replica, votes: Option<&QuorumStatus>) -> String {
+    if !replica.outdated().is_empty() {
+        return outdated(replica, votes);
+    }
     let named = |node: u32| votes.map_or_else(|| format!("node {node}"), |votes| name(node, votes));
     let names: Vec<String> = replica.level_holdouts().iter().map(|node| named(node.get())).collect();
     if names.is_empty() {

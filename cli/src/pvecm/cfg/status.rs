@@ -101,9 +101,8 @@ impl From<GetStatusResponse> for Replica {
             oldest_version: status.oldest_version,
             members: status.members,
             conflict_copies: status.conflict_copies,
-            // A daemon of the first release leaves the levels at 0.
-            local_level: status.local_level.max(1),
-            cluster_level: status.cluster_level.max(1),
+            local_level: status.local_level,
+            cluster_level: status.cluster_level,
             level_note: status.level_note,
             catch_up: status.catch_up.map(|progress| CatchUp {
                 source: progress.source,
@@ -194,12 +193,10 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_shown_and_a_daemon_without_them_is_at_level_1() {
-        let old = Replica::from(GetStatusResponse::default());
-        assert!(old.text().ends_with("Local level:      1\nCluster level:    1\n"), "{}", old.text());
+    fn levels_are_shown() {
         let level_note = "n3: offline".to_owned();
-        let mixed = GetStatusResponse { local_level: 2, cluster_level: 1, level_note, ..Default::default() };
+        let mixed = GetStatusResponse { local_level: 4, cluster_level: 3, level_note, ..Default::default() };
         let text = Replica::from(mixed).text();
-        assert!(text.ends_with("Local level:      2\nCluster level:    1\nLevel note:       n3: offline\n"));
+        assert!(text.ends_with("Local level:      4\nCluster level:    3\nLevel note:       n3: offline\n"));
     }
 }

@@ -3,7 +3,6 @@
 
 use std::{
     fs,
-    os::unix::net::UnixListener,
     time::{Duration, Instant},
 };
 
@@ -16,7 +15,6 @@ use nix::{
     unistd::Pid,
 };
 use playground::{Node, votes::members};
-use quorate_daemon::client::RING;
 use quorate_node::DAEMONS;
 use quorate_proto::config::v1::get_status_response::State;
 
@@ -76,25 +74,6 @@ async fn quorumd_is_not_quorate_at_once_when_its_membershipd_dies_and_recovers()
         status.quorate && members(status) == [1, 2, 3] && status.ring_present
     });
     recovered.await.expect("the same stream tells the recovery");
-    lab.settled(&lab.all()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn configd_joins_through_grpc_while_the_ring_socket_is_stale_or_missing() {
-    let lab = Lab::cluster(3).await;
-    let (stale, missing) = (lab.node(2), lab.node(3));
-    for node in [stale, missing] {
-        fs::remove_file(node.root().socket(RING)).expect("membershipd serves it");
-    }
-    // As after a downgrade of membershipd.
-    drop(UnixListener::bind(stale.root().socket(RING)).expect("a free name"));
-
-    for node in [stale, missing] {
-        kill(node, "configd").await;
-        lab.settled(&lab.all()).await;
-        cli::put(node, &format!("after/{}", node.name()), "written through groups.sock\n").await;
-    }
-
     lab.settled(&lab.all()).await;
 }
 

@@ -2,7 +2,7 @@
 //!
 //! They travel point to point, or inside `Fetch` and `Fetched` messages of the group. A learner has one request outstanding.
 //! Every request starts with the learner's node id (4 bytes), the transfer id (8) and a kind (1); every response with the
-//! transfer id and a kind. Requests of kinds 5 to 7 and responses of kind 3 need [`Feature::PacedTransfers`](crate::Feature).
+//! transfer id and a kind.
 //!
 //! Responses of kinds 4 to 6 are [confirmations](crate::confirmation).
 

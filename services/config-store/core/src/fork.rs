@@ -100,7 +100,7 @@ pub(crate) fn committed<'a>(state: &MemberState, others: impl Iterator<Item = &'
     })
 }
 
-/// The epoch of the history that continues; without a fork, the highest. `None` if a participant is below level 3.
+/// The epoch of the history that continues; without a fork, the highest. `None` if a participant's report is missing.
 pub(crate) fn prevailing_epoch(states: &BTreeMap<NodeId, MemberState>) -> Option<Epoch> {
     let mut newest: BTreeMap<Epoch, Head<'_>> = BTreeMap::new();
     for (node, state) in states {
@@ -265,11 +265,11 @@ mod tests {
     }
 
     #[test]
-    fn standalone_and_unrelated_histories_and_older_releases_keep_the_order_of_epochs() {
+    fn standalone_and_unrelated_histories_and_missing_reports_keep_the_order_of_epochs() {
         let standalone = MemberState { epoch: Epoch::LOCAL, ..side(8, 3, true) };
         let unrelated = MemberState { epochs: Epochs::default(), ..side(8, 3, true) };
-        let older = MemberState { report: None, ..side(8, 3, true) };
-        for state in [standalone, unrelated, older] {
+        let unreported = MemberState { report: None, ..side(8, 3, true) };
+        for state in [standalone, unrelated, unreported] {
             assert_eq!(winner_of([state, side(12, 0, false)]), 2);
         }
     }

@@ -64,7 +64,7 @@
 //! - Watchers see only committed changes, each version once (`replica/active.rs`).
 //! - Equal epoch and version mean equal trees; every report of stored work carries the checksum, so a
 //!   replica that diverged is found by the next write or barrier and repaired (`ack.rs`).
-//! - Nothing that an older member cannot read is sent or stored unless [`Replica::allows`] it (`replica/levels.rs`).
+//! - Nothing that an older member cannot read is sent or stored below the [`Replica::cluster_level`] that introduced it (`replica/levels.rs`).
 //!
 //! **Map.** `path`, `guest`: names and their rules. `entry`, `sha256`, `checksum`, `tree/`: the memdb. `operation`, `log`,
 //! `epoch`: the dcdb, the operation history. `message`, `outbox`, `transfer`, `fetch`, `confirmation`, `wire`: messages and their encoding.
@@ -129,7 +129,7 @@ pub use epoch::{EPOCHS_MAX, Epoch, Epochs};
 pub use guest::{GuestConfig, GuestKind};
 pub use history::{FileVersion, History, HistoryLimits, KeptContent, VersionKind};
 pub use io::{Input, Output, Progress, Reason, State};
-pub use level::{Feature, Level};
+pub use level::Level;
 pub use lineage::{Lineage, OVERRIDING_CALLER, REMOTE_EDIT, Report};
 pub use load::{Image, LoadError, Loader};
 pub use log::{ChainHash, Change, ChangeKind, Compacted, LOG_WINDOW, Log, Record};

@@ -317,7 +317,7 @@ fn read_optional(reader: &mut Reader, what: &'static str) -> Result<Option<u64>,
     reader.flag(what)?.then(|| reader.u64()).transpose()
 }
 
-/// The level 3 part of a [`MemberState`](crate::MemberState).
+/// The second part of a [`MemberState`](crate::MemberState).
 ///
 /// It precedes the `State` message as a `Piece` without recipients, which older releases drop silently. They would reject a
 /// longer `State`, and after a restart the sender does not know their levels yet.

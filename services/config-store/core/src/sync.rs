@@ -58,7 +58,7 @@ pub fn catch_up(winner: &MemberState, loser: &MemberState) -> CatchUp {
     if loser.version == common && loser.version.saturating_add(1) >= winner.log_first {
         CatchUp::Delta
     } else {
-        // Anchors only narrow the conflict copy: older releases must arrive at the same method without them.
+        // Anchors only narrow the conflict copy.
         CatchUp::Index { common: fork::common(winner, loser).max(EMPTY_VERSION).min(loser.version) }
     }
 }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn below_level_3_the_ring_decides_and_neither_votes_nor_versions() {
+    fn without_reports_the_ring_decides_and_neither_votes_nor_versions() {
         let side = |seq, rep, version| MemberState {
             epoch: Epoch { seq, rep, round: 0 },
             ..state(seq, version, &[])

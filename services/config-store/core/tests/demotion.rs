@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use config_store_core::{Level, Message, RoundId, Signed, State};
+use config_store_core::{Message, RoundId, Signed, State};
 
 use crate::{
     learners::write_files,
@@ -90,21 +90,15 @@ fn a_demoted_node_keeps_its_lease_by_touches() {
 }
 
 #[test]
-fn a_node_is_not_demoted_if_the_other_could_not_continue_or_does_not_support_it() {
-    for (rule, level) in [(majority as Rule, None), (two_node, Level::new(2))] {
-        let mut world = pair(rule);
-        write_files(&mut world, 10, 1);
-        world.kill_process(node(1));
-        world.machines.get_mut(&node(1)).unwrap().level = level;
-        world.start_process(node(1));
-        world.run_until("all in sync", 5, World::all_synced);
-        world.kill_process(node(2));
-        world.machines.get_mut(&node(2)).unwrap().disk.clear();
-        let mut ring = SlowRing::with_returning_nodes(world);
-        ring.tick();
-        ring.run_until("all in sync", World::all_synced);
-        assert!(ring.ticks > 30 && ring.demotions() == 0, "{} ticks", ring.ticks);
-    }
+fn a_node_is_not_demoted_if_the_other_could_not_continue() {
+    let mut world = pair(majority);
+    write_files(&mut world, 10, 1);
+    world.kill_process(node(2));
+    world.machines.get_mut(&node(2)).unwrap().disk.clear();
+    let mut ring = SlowRing::with_returning_nodes(world);
+    ring.tick();
+    ring.run_until("all in sync", World::all_synced);
+    assert!(ring.ticks > 30 && ring.demotions() == 0, "{} ticks", ring.ticks);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use config_store_core::{ChangingRule, DeviceView, Level, QuorumView, State};
+use config_store_core::{ChangingRule, DeviceView, QuorumView, State};
 use quorate_types::NodeId;
 
 use crate::{
@@ -206,38 +206,32 @@ fn an_overriding_minority_does_not_write_without_a_node_that_may_have_its_histor
 /// Node 2 has a user's change that wins against the override, but lacks a later one of the majority.
 #[test]
 fn a_minority_does_not_continue_another_history_than_its_overrides() {
-    for level in [None, Level::new(2)] {
-        let mut world = synced(5);
-        world.checks.skip_invariants = true;
-        world.set_rule(|view| {
-            if view.votes.len() == 1 {
-                overridden(view);
-            }
-        });
-        world.machines.get_mut(&node(2)).unwrap().level = level;
-        world.kill_process(node(2));
-        world.start_process(node(2));
-        world.run_until("all in sync", 20, World::all_synced);
-        world.partition(&[vec![node(1)], (2..=5).map(node).collect()]);
-        for (writer, path) in [(2, "first"), (3, "second")] {
-            world.run_until("an epoch", 20, |world| world.replica(node(writer)).state() == State::Synced);
-            world.put(node(writer), path, b"x");
-            world.drain();
-            world.kill_process(node(writer));
+    let mut world = synced(5);
+    world.checks.skip_invariants = true;
+    world.set_rule(|view| {
+        if view.votes.len() == 1 {
+            overridden(view);
         }
-        world.kill_process(node(4));
-        world.kill_process(node(5));
-        world.start_process(node(2));
-        world.partition(&[world.ids()]);
-
-        world.checks.skip_invariants = false;
-        world.checks.skip_history_checks = true;
-        assert_eq!(stays_read_only(&mut world, 1).without_replica, [3, 4, 5].map(node));
-
-        world.checks.skip_invariants = true;
-        world.start_process(node(3));
-        world.run_until("the later change", 20, |world| world.content(node(1), "second").is_some());
+    });
+    world.partition(&[vec![node(1)], (2..=5).map(node).collect()]);
+    for (writer, path) in [(2, "first"), (3, "second")] {
+        world.run_until("an epoch", 20, |world| world.replica(node(writer)).state() == State::Synced);
+        world.put(node(writer), path, b"x");
+        world.drain();
+        world.kill_process(node(writer));
     }
+    world.kill_process(node(4));
+    world.kill_process(node(5));
+    world.start_process(node(2));
+    world.partition(&[world.ids()]);
+
+    world.checks.skip_invariants = false;
+    world.checks.skip_history_checks = true;
+    assert_eq!(stays_read_only(&mut world, 1).without_replica, [3, 4, 5].map(node));
+
+    world.checks.skip_invariants = true;
+    world.start_process(node(3));
+    world.run_until("the later change", 20, |world| world.content(node(1), "second").is_some());
 }
 
 /// Its configd fails, and the others begin epochs in the same ring.
@@ -297,17 +291,6 @@ fn a_member_that_never_sends_its_state_is_left_out_in_the_end() {
     let mut ring = return_up_to(after_failures(qdevice, 4, 2), 4);
     ring.world.machines.get_mut(&node(4)).unwrap().stopped = true;
     ring.run_until("node 3 in sync", |world| world.replica(node(3)).state() == State::Synced);
-}
-
-#[test]
-fn a_far_behind_node_of_an_older_release_catches_up_under_an_override() {
-    let mut world = after_failures(overridden, 5, 2);
-    world.machines.get_mut(&node(3)).unwrap().level = Level::new(2);
-    let mut ring = return_up_to(world, 3);
-    let before = ring.world.replica(node(1)).epoch();
-    ring.run_until("a learner", |world| world.replica(node(3)).catch_up_progress().is_some());
-    // That release would not expect skipped round numbers.
-    assert!(ring.world.replica(node(1)).epoch().round < before.round + 10);
 }
 
 #[test]

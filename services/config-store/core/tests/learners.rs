@@ -5,7 +5,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use config_store_core::{Epoch, Input, LOG_WINDOW, Level, Message, Signed, Space, State};
+use config_store_core::{Epoch, Input, LOG_WINDOW, Space, State};
 
 use crate::world::{Calls, Event, World, node};
 
@@ -661,75 +661,4 @@ fn after_a_start_of_all_nodes_a_slow_one_gets_the_full_timeout() {
     world.machines.get_mut(&node(3)).unwrap().stopped = true;
     world.partition(&[world.ids()]);
     assert_eq!(write_time(&mut world, 1), Duration::from_secs(2));
-}
-
-#[test]
-fn a_learner_and_a_member_at_level_2_use_pieces_of_the_full_size() {
-    for old in [1, 3] {
-        let mut world = synced(3);
-        world.kill_process(node(old));
-        world.machines.get_mut(&node(old)).unwrap().level = Level::new(2);
-        world.start_process(node(old));
-        world.run_until("all in sync", 5, World::all_synced);
-        write_files(&mut world, 20, 1);
-        world.calls = Calls::Held;
-        wipe(&mut world, 3);
-
-        // The kind follows the learner's ID and that of the transfer. Level 2 has the kinds 1 to 4.
-        let mut kinds = BTreeSet::new();
-        while let Some((.., request)) = world.machines[&node(3)].fetches.front() {
-            kinds.insert(request[12]);
-            world.pass(Duration::from_secs(if kinds.len() > 1 { 2 } else { 0 }));
-            fetch_pieces(&mut world, 1);
-        }
-        for event in &world.components[0].order {
-            if let Event::Message { payload, .. } = event
-                && let Message::Fetch { request, .. } = Signed::decode(payload.clone()).unwrap().message
-            {
-                kinds.insert(request[12]);
-            }
-        }
-        assert_eq!(Vec::from_iter(kinds), [1, 2, 3, 4]);
-        assert!(world.all_synced() && world.same_trees());
-    }
-}
-
-#[test]
-fn at_level_2_hung_direct_calls_lead_to_the_ring_only_if_it_is_fast() {
-    for (transit_ms, state) in [(0, State::Synced), (200, State::Synchronising)] {
-        let mut world = synced(3);
-        write_files(&mut world, 2, 1);
-        world.machines.get_mut(&node(3)).unwrap().level = Level::new(2);
-        world.calls = Calls::Held;
-        wipe(&mut world, 3);
-        for _ in 0..2 {
-            world.pass(Duration::from_millis(2500));
-            world.drain_alone(node(3));
-            world.pass(Duration::from_millis(transit_ms));
-            world.drain();
-        }
-        assert_eq!(world.replica(node(3)).state(), state);
-    }
-}
-
-#[test]
-fn with_an_older_release_in_the_group_no_node_becomes_a_learner() {
-    for old in [1, 3] {
-        let mut world = synced(3);
-        world.kill_process(node(old));
-        world.machines.get_mut(&node(old)).unwrap().level = Some(Level::BASE);
-        world.start_process(node(old));
-        world.run_until("all in sync", 5, World::all_synced);
-        write_files(&mut world, 20, 1);
-
-        wipe(&mut world, 3);
-
-        assert!(world.all_synced() && world.same_trees());
-        let is_fetch = |event: &Event| {
-            let Event::Message { payload, .. } = event else { return false };
-            let decoded = Signed::decode(payload.clone()).map(|signed| signed.message);
-            matches!(decoded, Ok(Message::Fetch { .. } | Message::Fetched { .. }))
-        };
-        assert!(!world.components[0].order.iter().any(is_fetch));
-    }
 }

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use config_store_core::{Feature, Input, Level, META_KEY, QuorumView, Space, State};
+use config_store_core::{Input, Level, QuorumView, State};
 
-use crate::world::{Event, World, node};
+use crate::world::{World, node};
 
 /// A cluster whose node `n` supports `levels[n - 1]`.
 fn cluster(seed: u64, levels: &[u8]) -> World {
@@ -34,7 +34,6 @@ fn level(world: &mut World, ids: &[u32]) -> u8 {
         let replica = world.replica(node(*id));
         assert_eq!(replica.cluster_level().min(replica.local_level()), replica.cluster_level());
         assert_eq!(replica.cluster_level(), level, "node {id}");
-        assert_eq!(replica.allows(Feature::ExtensibleRecords), level.get() >= 2, "node {id}");
     }
     level.get()
 }
@@ -64,9 +63,9 @@ fn configure_offline(world: &mut World, absent: &[u32]) {
 
 #[test]
 fn the_level_rises_with_the_last_upgrade_and_falls_with_a_downgrade() {
-    let mut world = cluster(1, &[1, 1, 1]);
+    let mut world = cluster(1, &[3, 3, 3]);
     for (id, release, expected, old) in
-        [(1, 2, 1, &[2, 3][..]), (2, 2, 1, &[3]), (3, 2, 2, &[]), (2, 1, 1, &[2]), (2, 2, 2, &[])]
+        [(1, 4, 3, &[2, 3][..]), (2, 4, 3, &[3]), (3, 4, 4, &[]), (2, 3, 3, &[2]), (2, 4, 4, &[])]
     {
         install(&mut world, id, release);
         assert_eq!((level(&mut world, &[1, 2, 3]), holdouts(&world, 1)), (expected, old.to_vec()));
@@ -80,49 +79,59 @@ fn the_level_rises_with_the_last_upgrade_and_falls_with_a_downgrade() {
 }
 
 #[test]
-fn level_2_changes_neither_the_messages_nor_the_store() {
-    let run = |release: u8| {
-        let mut world = cluster(2, &[release; 3]);
-        world.put(node(1), "file", b"content");
-        assert_eq!(level(&mut world, &[1, 2, 3]), release);
-        let messages = world.components[0].order.iter().filter_map(|event| match event {
-            // Without the top two bytes of the serial.
-            Event::Message { payload, .. } => Some([&payload[..16], &payload[18..]].concat()),
-            _ => None,
-        });
-        (messages.collect::<Vec<_>>(), world.machines[&node(1)].disk.clone())
-    };
-    let (old, new) = (run(1), run(2));
-    assert!(old.0.len() > 6 && old.1.contains_key(&(Space::Meta, META_KEY.into())));
-    assert_eq!(old, new);
+fn a_member_below_the_floor_is_rejected_until_it_is_upgraded() {
+    for (old, release) in [(1, 1), (1, 2), (3, 2)] {
+        let mut world = cluster(2, &[4; 3]);
+        let others: Vec<u32> = (1..=3).filter(|id| *id != old).collect();
+        install(&mut world, old, release);
+        world.drain();
+        assert_eq!(level(&mut world, &others), 3);
+        let epoch = world.replica(node(others[0])).epoch();
+        for _ in 0..30 {
+            world.pass(Duration::from_secs(1));
+            world.drain();
+        }
+        let handle = world.put(node(others[0]), "file", b"x");
+        world.drain();
+
+        assert!(world.checks.reply_of(handle).unwrap().is_ok());
+        assert_eq!(world.replica(node(others[0])).epoch(), epoch, "it has disturbed the others");
+        assert_eq!(Vec::from_iter(world.replica(node(others[0])).outdated().clone()), [node(old)]);
+        assert_ne!(world.replica(node(old)).state(), State::Synced);
+        assert_eq!(world.content(node(old), "file"), None);
+
+        install(&mut world, old, 3);
+        assert_eq!(level(&mut world, &[1, 2, 3]), 3);
+        assert!(world.same_trees() && world.replica(node(others[0])).outdated().is_empty());
+    }
 }
 
 #[test]
-fn an_offline_node_counts_with_its_last_announcement_or_as_level_1() {
-    let mut world = cluster(3, &[2, 2, 2]);
+fn an_offline_node_counts_with_its_last_announcement_or_as_level_3() {
+    let mut world = cluster(3, &[4, 4, 4]);
     world.power_off(node(3));
-    assert_eq!(level(&mut world, &[1, 2]), 2);
+    assert_eq!(level(&mut world, &[1, 2]), 4);
 
     // The new process on node 2 has received no announcement from node 3.
-    install(&mut world, 2, 2);
-    assert_eq!((level(&mut world, &[1, 2]), holdouts(&world, 1)), (1, vec![3]));
+    install(&mut world, 2, 4);
+    assert_eq!((level(&mut world, &[1, 2]), holdouts(&world, 1)), (3, vec![3]));
 
     world.start_process(node(3));
     world.partition(&[world.ids()]);
-    assert_eq!(level(&mut world, &[1, 2, 3]), 2);
+    assert_eq!(level(&mut world, &[1, 2, 3]), 4);
 }
 
 #[test]
 fn stopping_an_old_node_does_not_raise_the_level() {
-    let mut world = cluster(4, &[2, 2, 1]);
+    let mut world = cluster(4, &[4, 4, 3]);
     world.kill_process(node(3));
-    assert_eq!((level(&mut world, &[1, 2]), holdouts(&world, 2)), (1, vec![3]));
+    assert_eq!((level(&mut world, &[1, 2]), holdouts(&world, 2)), (3, vec![3]));
 }
 
 #[test]
 fn adding_and_removing_an_offline_node_changes_the_level_in_one_round() {
-    let mut world = cluster(5, &[2, 2, 2]);
-    for (absent, expected) in [(&[4][..], 1), (&[], 2)] {
+    let mut world = cluster(5, &[4, 4, 4]);
+    for (absent, expected) in [(&[4][..], 3), (&[], 4)] {
         let before = world.replica(node(1)).stats().epochs_begun;
         configure_offline(&mut world, absent);
         for _ in 0..10 {
@@ -135,26 +144,24 @@ fn adding_and_removing_an_offline_node_changes_the_level_in_one_round() {
 }
 
 #[test]
-fn the_gate_is_closed_without_an_epoch_and_open_on_a_standalone_node() {
-    let mut world = cluster(6, &[2, 2, 2]);
+fn a_standalone_node_is_at_its_own_level_and_a_member_in_local_mode_at_the_floor() {
+    let mut world = cluster(6, &[4, 4, 4]);
     world.partition(&[vec![node(1), node(2)], vec![node(3)]]);
     world.drain();
-    assert!(!world.replica(node(3)).allows(Feature::ExtensibleRecords));
-
     world.input(node(3), Input::LocalMode(true));
-    assert!(world.replica(node(3)).allows(Feature::ExtensibleRecords));
+    assert_eq!(world.replica(node(3)).cluster_level().get(), 4);
     world.put(node(3), "corosync.conf", b"totem {}");
-    assert!(!world.replica(node(3)).allows(Feature::ExtensibleRecords), "a member in local mode");
+    assert_eq!(world.replica(node(3)).cluster_level(), Level::FLOOR);
 }
 
 #[test]
 fn random_upgrades_and_downgrades_end_at_the_lowest_level() {
     for seed in 0..40 {
-        let mut levels = [2; 4];
+        let mut levels = [4; 4];
         let mut world = cluster(seed, &levels);
         for _ in 0..10 {
             let index = world.rng.below(levels.len());
-            levels[index] = world.rng.pick(&[1, 2, 3, 3]);
+            levels[index] = world.rng.pick(&[3, 4, 5, 5]);
             install(&mut world, index as u32 + 1, levels[index]);
             // The next restart may interrupt this round at any point.
             for _ in 0..world.rng.below(60) {
@@ -171,30 +178,13 @@ fn random_upgrades_and_downgrades_end_at_the_lowest_level() {
 }
 
 #[test]
-fn a_full_store_exempts_essential_writes_only_while_no_older_replica_applies_them() {
-    let mut world = cluster(3, &[3, 3, 2]);
+fn a_full_store_exempts_essential_writes_at_every_level() {
+    let mut world = cluster(3, &[4, 4, 3]);
     world.put(node(1), "limits.cfg", b"total: 1");
     world.drain();
-    for (size, (third, is_accepted)) in
-        (1..).zip([(Some(2), false), (None, true), (Some(2), false), (Some(3), true), (Some(2), false)])
-    {
-        match third {
-            Some(release) => install(&mut world, 3, release),
-            None => world.kill_process(node(3)),
-        }
-        let online: &[u32] = if third.is_some() { &[1, 2, 3] } else { &[1, 2] };
-        world.drain();
-        level(&mut world, online);
-        let content = vec![b'#'; size];
-        world.put(node(1), "corosync.conf", &content);
-        world.drain();
-        for id in online.iter().copied().map(node) {
-            assert_eq!(
-                world.content(id, "corosync.conf").is_some_and(|found| found == content),
-                is_accepted,
-                "step {size}"
-            );
-            assert_eq!(world.replica(id).tree().checksum(), world.replica(node(1)).tree().checksum());
-        }
+    world.put(node(1), "corosync.conf", b"#");
+    world.drain();
+    for id in world.ids() {
+        assert_eq!(world.content(id, "corosync.conf").unwrap(), "#");
     }
 }

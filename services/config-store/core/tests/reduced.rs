@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use config_store_core::{
-    ChangingRule, DeviceView, Input, Level, QuorumView, RequestError, Shortfall, State, TwoNodeView,
+    ChangingRule, DeviceView, Input, QuorumView, RequestError, Shortfall, State, TwoNodeView,
 };
 use quorate_types::NodeId;
 
@@ -342,23 +342,6 @@ fn a_wiped_node_of_two_starts_a_new_history_after_an_override() {
     });
     run(&mut world, 3000);
     write(&mut world, 1, "new");
-}
-
-#[test]
-fn a_ring_member_that_announced_an_older_level_is_waited_for() {
-    for rule in EITHER_NODE {
-        let mut world = pair(rule);
-        world.kill_process(node(2));
-        world.machines.get_mut(&node(2)).unwrap().level = Level::new(2);
-        world.start_process(node(2));
-        world.run_until("all in sync", 20, World::all_synced);
-
-        world.kill_process(node(2));
-        assert_eq!(stays_read_only(&mut world, 1).without_replica, [node(2)]);
-
-        world.power_off(node(2));
-        write(&mut world, 1, "f");
-    }
 }
 
 #[test]

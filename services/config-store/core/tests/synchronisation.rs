@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use config_store_core::{
     ChangingRule, Compacted, ConfigPath, ConflictItem, DeviceView, EPOCHS_MAX, Epoch, Expect, Extensions,
-    Input, LOG_WINDOW, Level, Message, OVERRIDING_CALLER, Operation, OperationRequest, QuorumView,
-    RequestError, RequestId, Signed, Space, State,
+    Input, LOG_WINDOW, Message, OVERRIDING_CALLER, Operation, OperationRequest, QuorumView, RequestError,
+    RequestId, Signed, Space, State,
 };
 use world::{World, modify_inbox, node};
 
@@ -345,15 +345,11 @@ fn silent_divergence_is_detected_immediately_and_repaired() {
     assert_eq!(world.checks.conflicts, 1);
 }
 
-/// Merges a write under an override with idle nodes in a later ring. Node 3 is at `level`.
-fn merged_after_override(level: Level) -> World {
+/// Merges a write under an override with idle nodes in a later ring.
+fn merged_after_override() -> World {
     // given: node 1 is forced to be quorate alone and writes
     let mut world = synced(3);
     write(&mut world, 2, 3, 10);
-    world.kill_process(node(3));
-    world.machines.get_mut(&node(3)).unwrap().level = Some(level);
-    world.start_process(node(3));
-    world.run_until("in sync", 20, World::all_synced);
     partition_into(&mut world, &[&[1], &[2, 3]]);
     world.run_until("in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
     let ring = world.components[0].ring;
@@ -427,18 +423,9 @@ fn with_a_qdevice_an_override_does_not_give_up_a_node_that_leaves_later() {
 
 #[test]
 fn a_write_under_an_override_survives_idle_nodes_in_a_later_ring() {
-    let world = merged_after_override(Level::OURS);
+    let world = merged_after_override();
     assert_eq!(world.content(node(2), "forced").unwrap(), "x");
     assert_eq!((world.checks.conflicts, world.checks.resets), (0, 0));
-}
-
-#[test]
-fn below_level_3_an_override_can_lose_an_acknowledged_write_and_resets_watchers() {
-    // With a member below level 3, all rank by epoch.
-    let world = merged_after_override(Level::new(2).unwrap());
-    assert_eq!(world.content(node(1), "forced"), None);
-    assert!(world.conflict_keys(node(1)) > 0);
-    assert_eq!(world.checks.resets, 1);
 }
 
 /// Digests of two local corosync.conf files.

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use config_store_core::{Handle, Input, Level, PIECE_MAX, RequestId, State};
+use config_store_core::{Handle, Input, PIECE_MAX, RequestId, State};
 
 use crate::{
     learners::{finish, synced, wipe, with_learner, write_files},
@@ -220,26 +220,6 @@ fn members_that_hang_do_not_keep_a_touch_from_being_confirmed() {
 }
 
 #[test]
-fn a_touch_needs_one_participant_above_level_2_and_the_others_apply_it() {
-    for (old, is_confirmed) in [(&[1][..], true), (&[1, 2], false)] {
-        let mut world = synced(3);
-        for id in old {
-            world.kill_process(node(*id));
-            world.machines.get_mut(&node(*id)).unwrap().level = Level::new(2);
-            world.start_process(node(*id));
-            world.run_until("all in sync", 5, World::all_synced);
-        }
-        write_files(&mut world, 2, 1);
-        world.calls = Calls::Held;
-        wipe(&mut world, 3);
-        let before = version(&world, "f1");
-        assert_eq!(touched(&mut world, 3, "f1").is_some(), is_confirmed);
-        assert_eq!(version(&world, "f1") > before, is_confirmed);
-        finish(&mut world);
-    }
-}
-
-#[test]
 fn a_stale_learner_may_touch_unless_its_committed_writes_are_discarded() {
     for has_forked in [false, true] {
         let mut world = synced(3);
@@ -264,15 +244,11 @@ fn a_stale_learner_may_touch_unless_its_committed_writes_are_discarded() {
 #[test]
 fn a_learner_that_cannot_catch_up_touches_until_it_requests_a_round() {
     let mut world = synced(3);
-    world.kill_process(node(1));
-    world.machines.get_mut(&node(1)).unwrap().level = Level::new(2);
-    world.start_process(node(1));
-    world.run_until("all in sync", 5, World::all_synced);
     write_files(&mut world, 2, 1);
     world.calls = Calls::Held;
     wipe(&mut world, 3);
     let epoch = world.replica(node(2)).epoch();
-    // All direct calls hang, and the ring is too slow to carry the pieces of level 2.
+    // All direct calls hang, and the ring is too slow to carry a piece.
     let started = world.now;
     while world.replica(node(2)).epoch() == epoch {
         assert!(world.now - started < Duration::from_secs(200), "it requests no round");

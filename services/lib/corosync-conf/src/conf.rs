@@ -21,8 +21,6 @@ pub struct ClusterConf {
     pub sched_rr: bool,
     /// What is legal but surely not meant, for example an option that has no effect.
     pub warnings: Vec<ConfError>,
-    /// What release 0.1.0 rejects or reads differently, each with its remedy. Such a file must not reach a member that runs it.
-    pub newer_syntax: Vec<ConfError>,
 }
 
 impl ClusterConf {
@@ -60,17 +58,8 @@ impl ClusterConf {
         let sched_rr = Scope::all(tree, "system").word_switch(&mut mistakes, "sched_rr").unwrap_or(true);
         let mut warnings = check::warnings(&quorum, &quorum_scope, &nodes);
         warnings.extend(unread::warnings(tree));
-        unread::empty_values(&tree.root, &mut mistakes);
         warnings.append(&mut mistakes.warnings);
-        let newer_syntax = std::mem::take(&mut mistakes.newer_syntax);
-        mistakes.into_result(totem.map(|totem| Self {
-            totem,
-            nodes,
-            quorum,
-            sched_rr,
-            warnings,
-            newer_syntax,
-        }))
+        mistakes.into_result(totem.map(|totem| Self { totem, nodes, quorum, sched_rr, warnings }))
     }
 
     /// The node with this id.

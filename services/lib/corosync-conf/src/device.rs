@@ -115,23 +115,16 @@ pub(crate) fn read(tree: &Tree, mistakes: &mut Mistakes) -> Option<Device> {
 }
 
 /// A boolean that is not one of `words`: corosync-qdevice also takes `1` or `Yes`.
-fn other_boolean<T>(
-    net: &Scope<'_>,
-    mistakes: &mut Mistakes,
-    key: &str,
-    words: &[(&str, T)],
-) -> Option<bool> {
+fn other_boolean<T>(net: &Scope<'_>, key: &str, words: &[(&str, T)]) -> Option<bool> {
     let value = net.text(key).filter(|value| words.iter().all(|(word, _)| word != value))?;
-    let is_on = property::boolean(value)?;
-    mistakes.newer(net.line_of(key), net.path(key), "write on or off");
-    Some(is_on)
+    property::boolean(value)
 }
 
 fn read_net(tree: &Tree, mistakes: &mut Mistakes) -> Option<DeviceNet> {
     const KEEP_ACTIVE: &str = "keep_active_partition_tie_breaker";
     let net = Scope::all(tree, "quorum.device.net");
     let tls = [("off", DeviceTls::Off), ("on", DeviceTls::On), ("required", DeviceTls::Required)];
-    let tls = match other_boolean(&net, mistakes, "tls", &tls) {
+    let tls = match other_boolean(&net, "tls", &tls) {
         Some(true) => DeviceTls::On,
         Some(false) => DeviceTls::Off,
         None => net.word(mistakes, "tls", "on, off, required", &tls).unwrap_or_default(),
@@ -140,7 +133,7 @@ fn read_net(tree: &Tree, mistakes: &mut Mistakes) -> Option<DeviceNet> {
         [DeviceAlgorithm::Test, DeviceAlgorithm::Ffsplit, DeviceAlgorithm::TwoNodeLms, DeviceAlgorithm::Lms];
     let algorithms = algorithms.map(|algorithm| (algorithm.as_str(), algorithm));
     let algorithm = net.word(mistakes, "algorithm", "ffsplit, lms, 2nodelms, test", &algorithms);
-    let keep_active = other_boolean(&net, mistakes, KEEP_ACTIVE, &SWITCH)
+    let keep_active = other_boolean(&net, KEEP_ACTIVE, &SWITCH)
         .or_else(|| net.word(mistakes, KEEP_ACTIVE, SWITCH_WORDS, &SWITCH));
     let port = net.number(mistakes, "port", (1, u16::MAX.into())).unwrap_or(PORT);
     let connect_timeout = net.u32(mistakes, "connect_timeout");

@@ -36,7 +36,7 @@ pub enum Reason {
         /// Its beginning, without what cannot be shown.
         line: String,
     },
-    /// The lines end with CR. corosync and the first release would read the file as one line.
+    /// The lines end with CR. corosync would read the file as one line.
     #[error("{}", quorate_formats::syntax::text::CR_LINE_ENDS)]
     CrLineEnds,
     /// The file has NUL bytes, as UTF-16 does.
@@ -90,7 +90,7 @@ pub enum Reason {
          name (letters, digits and inner hyphens)"
     )]
     Unnamed,
-    /// A spelling that corosync accepts and release 0.1.0 does not.
+    /// A spelling that is accepted, but probably not meant.
     #[error("{remedy}")]
     Spelling {
         /// How to write it instead.

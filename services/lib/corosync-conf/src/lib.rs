@@ -14,7 +14,6 @@
 //! value that runs to the end of the line. `#` at the start of a line or after a space starts a comment.
 //!
 //! What corosync starts with is accepted, with a warning where it is a mistake, unless it is unsafe.
-//! [`ClusterConf::newer_syntax`] lists what release 0.1.0 would not accept.
 //!
 //! Differs: corosync reads a `#` after a value as part of the value. `pvecm` reads it as a comment, as we do; what we
 //! write is read the same way by both.

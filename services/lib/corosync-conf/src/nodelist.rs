@@ -104,12 +104,8 @@ fn read_name(scope: &Scope<'_>, mistakes: &mut Mistakes) -> Option<NodeName> {
     let (written, address) = (scope.text("name"), scope.text("ring0_addr"));
     let (line, path) = (scope.line_of("name"), scope.path("name"));
     let name = name_of(written, address);
-    match &name {
-        None => mistakes.tolerate(line, path, Reason::Unnamed),
-        Some(name) if Some(name.as_str()) != written.or(address) => {
-            mistakes.newer(line, path, "set 'name' to the host name without its domain");
-        }
-        Some(_) => {}
+    if name.is_none() {
+        mistakes.tolerate(line, path, Reason::Unnamed);
     }
     name
 }
@@ -129,9 +125,7 @@ fn read_id(scope: &Scope<'_>, totem: Option<&Totem>, mistakes: &mut Mistakes) ->
     let without_knet = totem.filter(|totem| totem.transport != Transport::Knet);
     let derived =
         without_knet.and_then(|totem| id_of_address(scope.text("ring0_addr")?, totem.clear_node_high_bit));
-    if derived.is_some() {
-        mistakes.newer(scope.line(), scope.path(KEY), "add the id that 'pvecm nodes' shows");
-    } else {
+    if derived.is_none() {
         mistakes.add(
             scope.line(),
             scope.path(KEY),
@@ -142,14 +136,9 @@ fn read_id(scope: &Scope<'_>, totem: Option<&Totem>, mistakes: &mut Mistakes) ->
 }
 
 fn read_addresses(scope: &Scope<'_>, mistakes: &mut Mistakes) -> BTreeMap<u8, String> {
-    if !scope.has("ring0_addr") {
-        let (line, path) = (scope.line(), scope.path("ring0_addr"));
-        if scope.keys().any(|key| link_of(&key.key).is_some()) {
-            mistakes.newer(line, path, "give every node an address on link 0");
-        } else {
-            let remedy = "the node has no address on any link; add one, or remove the node";
-            mistakes.add(line, path, Reason::Omitted { remedy });
-        }
+    if !scope.keys().any(|key| link_of(&key.key).is_some()) {
+        let remedy = "the node has no address on any link; add one, or remove the node";
+        mistakes.add(scope.line(), scope.path("ring0_addr"), Reason::Omitted { remedy });
     }
     let mut addresses = BTreeMap::new();
     for key in scope.keys() {
@@ -157,9 +146,6 @@ fn read_addresses(scope: &Scope<'_>, mistakes: &mut Mistakes) -> BTreeMap<u8, St
         if !is_address(&key.value) {
             mistakes.add(key.line, scope.path(&key.key), Reason::Address { value: key.value.clone() });
             continue;
-        }
-        if key.value.ends_with('.') {
-            mistakes.newer(key.line, scope.path(&key.key), "remove the final dot");
         }
         addresses.insert(link, key.value.clone());
     }

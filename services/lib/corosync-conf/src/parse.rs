@@ -39,10 +39,10 @@ pub(crate) fn parse(text: &str, notes: &mut Mistakes) -> Result<Tree, ConfError>
         notes.tolerate(line, "", Reason::Spelling { remedy });
     }
     let as_utf16 = |error| if text.contains('\0') { ConfError::new(1, "", Reason::NulBytes) } else { error };
-    read_lines(text, notes).map_err(as_utf16)
+    read_lines(text).map_err(as_utf16)
 }
 
-fn read_lines(text: &str, notes: &mut Mistakes) -> Result<Tree, ConfError> {
+fn read_lines(text: &str) -> Result<Tree, ConfError> {
     // The innermost open section is last; the root is always there.
     let mut open = vec![Section::default()];
     for (text, line) in lf_lines(text).zip(1..) {
@@ -53,9 +53,6 @@ fn read_lines(text: &str, notes: &mut Mistakes) -> Result<Tree, ConfError> {
             }
             Line::Open(written) => {
                 let name = section_name(written);
-                if name != written {
-                    notes.newer(line, name, "remove the colon after the section's name");
-                }
                 open.push(Section { name: name.to_owned(), line, entries: Vec::new() });
             }
             Line::Close => close(&mut open, line)?,

@@ -2,7 +2,7 @@
 
 use crate::{ConfError, ConfErrors, Reason, Section, Tree, tree::Key};
 
-/// The most warnings, and separately spellings, that are kept.
+/// The most warnings that are kept.
 const NOTES_MAX: usize = 64;
 
 /// Mistakes found so far.
@@ -11,8 +11,6 @@ pub(crate) struct Mistakes {
     errors: Vec<ConfError>,
     /// For [`crate::ClusterConf::warnings`].
     pub(crate) warnings: Vec<ConfError>,
-    /// For [`crate::ClusterConf::newer_syntax`].
-    pub(crate) newer_syntax: Vec<ConfError>,
 }
 
 impl Mistakes {
@@ -20,16 +18,11 @@ impl Mistakes {
         self.errors.push(ConfError::new(line, key, reason));
     }
 
-    /// A mistake that corosync starts with, and release 0.1.0 does not.
+    /// A mistake that corosync starts with.
     pub(crate) fn tolerate(&mut self, line: u32, key: impl Into<String>, reason: Reason) {
-        let mistake = ConfError::new(line, key, reason);
-        note(&mut self.warnings, mistake.clone());
-        note(&mut self.newer_syntax, mistake);
-    }
-
-    /// A valid spelling that release 0.1.0 rejects or reads differently.
-    pub(crate) fn newer(&mut self, line: u32, key: impl Into<String>, remedy: &'static str) {
-        note(&mut self.newer_syntax, ConfError::new(line, key, Reason::Spelling { remedy }));
+        if self.warnings.len() < NOTES_MAX {
+            self.warnings.push(ConfError::new(line, key, reason));
+        }
     }
 
     /// The value, if nothing was wrong; else all mistakes by line, those without a line last.
@@ -41,12 +34,6 @@ impl Mistakes {
                 Err(ConfErrors(self.errors))
             }
         }
-    }
-}
-
-fn note(notes: &mut Vec<ConfError>, mistake: ConfError) {
-    if notes.len() < NOTES_MAX {
-        notes.push(mistake);
     }
 }
 
@@ -130,11 +117,7 @@ impl<'a> Scope<'a> {
 
     /// A number for which 0 stands for the default, as in corosync.
     pub(crate) fn nonzero(&self, mistakes: &mut Mistakes, key: &str) -> Option<u32> {
-        let number = self.u32(mistakes, key)?;
-        if number == 0 {
-            mistakes.newer(self.line_of(key), self.path(key), "0 stands for the default; remove the line");
-        }
-        (number > 0).then_some(number)
+        self.u32(mistakes, key).filter(|number| *number > 0)
     }
 
     /// 0 or 1. corosync takes any other byte for 1.

@@ -2,7 +2,7 @@
 
 use quorate_formats::settings::{COROSYNC, Support, Values};
 
-use crate::{ClusterConf, ConfErrors, Tree};
+use crate::{ClusterConf, ConfErrors, Reason, Tree};
 
 /// Has every section, so that every key is looked up.
 const FILE: &str = "\
@@ -34,7 +34,22 @@ fn a_key_changes_the_configuration_exactly_if_the_table_implements_it() {
                         let is_read = match read(&path, "no such value") {
                             Ok((conf, warnings)) if warnings.is_empty() => conf != plain,
                             // The reader has seen the value, and falls back to the default as corosync does.
-                            Ok((conf, _)) => conf.newer_syntax.iter().any(|spelling| spelling.key == path),
+                            Ok(_) => {
+                                let mut tree = Tree::parse(FILE).unwrap();
+                                tree.set(&path, "no such value").unwrap();
+                                let warnings = ClusterConf::from_tree(&tree).unwrap().warnings;
+                                let is_about_value = |reason: &Reason| {
+                                    matches!(
+                                        reason,
+                                        Reason::IgnoredWord { .. }
+                                            | Reason::Spelling { .. }
+                                            | Reason::Unnamed
+                                    )
+                                };
+                                warnings
+                                    .iter()
+                                    .any(|warning| warning.key == path && is_about_value(&warning.reason))
+                            }
                             Err(errors) => errors.0.iter().any(|error| error.key == path),
                         };
                         assert!(is_read, "{path} is implemented, but not read");

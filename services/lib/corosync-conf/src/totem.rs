@@ -304,9 +304,6 @@ fn read_cluster_name(totem: &Scope<'_>, mistakes: &mut Mistakes) -> Option<Strin
         mistakes.add(line, path, Reason::ClusterName { value });
         return None;
     }
-    if !value.bytes().all(|b| b.is_ascii_graphic()) {
-        mistakes.newer(line, path, "use one word of ASCII characters");
-    }
     Some(value)
 }
 

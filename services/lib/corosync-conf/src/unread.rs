@@ -7,7 +7,7 @@ use quorate_formats::{
     syntax::text::is_near,
 };
 
-use crate::{ConfError, Entry, Key, Reason, Section, Tree, read::Mistakes};
+use crate::{ConfError, Entry, Key, Reason, Section, Tree};
 
 /// The most keys that are reported.
 const REPORTED_MAX: usize = 64;
@@ -19,20 +19,6 @@ pub(crate) fn warnings(tree: &Tree) -> Vec<ConfError> {
     let mut found = Vec::new();
     visit(&tree.root, "", &mut found);
     found
-}
-
-/// Notes the keys without a value, which release 0.1.0 rejects.
-pub(crate) fn empty_values(section: &Section, mistakes: &mut Mistakes) {
-    for entry in &section.entries {
-        match entry {
-            Entry::Section(inner) => empty_values(inner, mistakes),
-            Entry::Key(key) if key.value.is_empty() => {
-                let name: String = key.key.chars().take(PATH_MAX).collect();
-                mistakes.newer(key.line, name, "has no value; set one or remove the line");
-            }
-            Entry::Key(_) => {}
-        }
-    }
 }
 
 fn visit(section: &Section, prefix: &str, found: &mut Vec<ConfError>) {

@@ -1,4 +1,4 @@
-//! What corosync starts with has corosync's meaning, and is marked if release 0.1.0 cannot use it.
+//! What corosync starts with has corosync's meaning.
 //! `integration/nodes/interop/tests/variants` compares the same spellings with a real corosync.
 
 #![allow(clippy::unwrap_used, reason = "a helper of tests fails them by panicking")]
@@ -14,25 +14,24 @@ quorum {\n provider: corosync_votequorum\n}\n";
 const SECAUTH: &str = "secauth: on";
 const PROVIDER: &str = "provider: corosync_votequorum";
 
-/// The plain file with a replacement that release 0.1.0 cannot use, and that gives so many warnings.
-fn newer(from: &str, to: &str, warnings: usize) -> ClusterConf {
+/// The plain file with a replacement that gives so many warnings.
+fn replacing(from: &str, to: &str, warnings: usize) -> ClusterConf {
     let conf = ClusterConf::parse(&PLAIN.replace(from, to)).unwrap();
-    assert!(conf.newer_syntax.first().is_some_and(|first| first.line > 0), "{to}");
     assert_eq!(conf.warnings.len(), warnings, "{to}: {:?}", conf.warnings);
     conf
 }
 
 fn adding(line: &str, more: &str, warnings: usize) -> ClusterConf {
-    newer(line, &format!("{line}\n{more}"), warnings)
+    replacing(line, &format!("{line}\n{more}"), warnings)
 }
 
 #[test]
-fn what_the_first_release_wrote_and_accepted_is_not_marked() {
+fn written_and_hand_edited_files_are_accepted() {
     let by_hand = PLAIN
         .replace(SECAUTH, "secauth: yes # b\u{fffd}ro\r\n token: +1\n send_join: 0")
         .replace("name: n2\n", "");
     for text in [PLAIN, include_str!("data/today-qdevice.conf"), &by_hand.replace("10.9.0.2", "n2")] {
-        assert_eq!(ClusterConf::parse(text).unwrap().newer_syntax, []);
+        assert!(!ClusterConf::parse(text).unwrap().nodes.is_empty());
     }
 }
 
@@ -48,27 +47,27 @@ fn other_layouts_and_encodings_mean_the_same() {
         (SECAUTH, "secauth: on\n block_unlisted_ips: 0\n rrp_mode: Active", 2),
         (SECAUTH, "secauth: true\n crypto_cipher: aes256\n crypto_hash: sha256", 1),
     ] {
-        let conf = newer(from, to, warnings);
+        let conf = replacing(from, to, warnings);
         assert_eq!((&conf.totem, &conf.quorum), (&plain.totem, &plain.quorum), "{to}");
     }
 }
 
 #[test]
 fn omitted_keys_have_defaults() {
-    assert_eq!(newer("config_version: 7", "", 1).totem.config_version, 0);
-    assert_eq!(newer("cluster_name: lab", "", 1).totem.cluster_name, "corosync");
+    assert_eq!(replacing("config_version: 7", "", 1).totem.config_version, 0);
+    assert_eq!(replacing("cluster_name: lab", "", 1).totem.cluster_name, "corosync");
     assert_eq!(
         adding(SECAUTH, "interface {\n knet_pong_count: 0\n}", 0).totem.interfaces[0].knet_pong_count,
         None
     );
-    assert_eq!(newer("ring0", "ring3", 0).links(), [3]);
+    assert_eq!(replacing("ring0", "ring3", 0).links(), [3]);
     assert_eq!(adding(PROVIDER, "expected_votes: 0", 0).expected_votes(), 2);
 }
 
 #[test]
 fn a_node_is_called_by_the_first_label_of_its_name_also_in_edits() {
     let text = PLAIN.replace("name: n2", "name: n2.example.test");
-    assert_eq!(newer("name: n2", "name: n2.example.test", 0).nodes[1].name.as_str(), "n2");
+    assert_eq!(replacing("name: n2", "name: n2.example.test", 0).nodes[1].name.as_str(), "n2");
     let mut tree = Tree::parse(&text).unwrap();
     tree.remove_node("n2").unwrap();
     assert_eq!(ClusterConf::from_tree(&tree).unwrap().nodes.len(), 1);
@@ -77,7 +76,7 @@ fn a_node_is_called_by_the_first_label_of_its_name_also_in_edits() {
 #[test]
 fn only_a_node_without_a_name_is_found_by_its_address() {
     for name in ["", "name: 10.9.0.2", "name: n_2"] {
-        let conf = newer("name: n2", name, 1);
+        let conf = replacing("name: n2", name, 1);
         let found = |own: &str| conf.local_node("host", |address| address == own).map(|node| node.id.get());
         assert_eq!((found("10.9.0.1"), found("10.9.0.2")), (None, Some(2)));
         assert_eq!(conf.unnamed_node().map(|error| error.line), Some(13));

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Instant};
 
 use bytes::Bytes;
-use config_store_core::{Batch, Image, Level, LoadError, Loader, Settings, Space, State};
+use config_store_core::{Batch, Image, LoadError, Loader, Settings, Space, State};
 use membership_core::stack::StackConfig;
 use quorate_types::NodeId;
 
@@ -82,9 +82,7 @@ impl Machine {
                 (Core::Quorum(Box::new(daemon)), Event::QuorumStarted)
             }
             Daemon::Config => {
-                // A node without ring features also has the first release of the store.
-                let level = if setup.level(node).is_some() { Level::OURS } else { Level::BASE };
-                let settings = Settings { level, ..Settings::new(node, u64::from(life)) };
+                let settings = Settings::new(node, u64::from(life));
                 let mut daemon = ConfigDaemon::start(settings, self.load()?, mutation, rng);
                 if setup.store_clients {
                     daemon.keep_view();

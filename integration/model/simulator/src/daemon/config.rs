@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use config_store_core::{
-    Epoch, Expect, Extensions, Feature, Image, Input, Operation, OperationRequest, Output, Replica, Reply,
+    Epoch, Expect, Extensions, Image, Input, Operation, OperationRequest, Output, Replica, Reply,
     RequestError, RequestId, Settings, Signed, State, Transaction, Tree,
 };
 use membership_core::{
@@ -89,9 +89,6 @@ impl ConfigDaemon {
     pub fn start(mut settings: Settings, image: Image, mutation: Option<Mutation>, rng: Rng) -> Self {
         if mutation == Some(Mutation::WaitForStragglers) {
             settings.straggler_wait = Duration::from_secs(3600);
-        }
-        if mutation == Some(Mutation::RingDecides) {
-            settings.level = Feature::Learners.level();
         }
         let replica = Replica::load(settings, image);
         let mut daemon = Self {
@@ -315,6 +312,15 @@ impl ConfigDaemon {
 
     /// What [`Mutation::VersionWins`] and [`Mutation::TrustBlank`] make of a message: the same at every replica.
     fn forged(&self, payload: Bytes) -> Bytes {
+        if self.mutation == Some(Mutation::RingDecides)
+            && let Ok(mut signed) = Signed::decode(payload.clone())
+            && let config_store_core::Message::Piece { round, to, .. } = &mut signed.message
+            && to.is_empty()
+        {
+            // The report of a lineage then belongs to no state.
+            round.incarnation = !round.incarnation;
+            return signed.encode();
+        }
         let Some(mutation @ (Mutation::VersionWins | Mutation::TrustBlank)) = self.mutation else {
             return payload;
         };

@@ -64,7 +64,7 @@ pub struct MemberState {
     pub epochs: Epochs,
     /// The electorates of its epoch and of the epochs that it promised.
     pub electorates: Electorates,
-    /// `None` below level 3. It travels in a message of its own.
+    /// It travels in a message of its own; `None` if that was unreadable.
     pub report: Option<Box<Report>>,
 }
 
@@ -143,7 +143,7 @@ pub enum Message {
     },
     /// The sender is in the group and requests to join the epoch. From a demoted sender, it ends all demotions.
     SyncRequest,
-    /// The sender is far behind, and catches up without a vote (`demotion.rs`). Level 3.
+    /// The sender is far behind, and catches up without a vote (`demotion.rs`).
     Demote {
         /// The round that it blocks. The message has no effect once another round has started, unless that round follows a
         /// demotion for the same one.
@@ -151,12 +151,12 @@ pub enum Message {
         /// The epoch that the round would have begun.
         epoch: Epoch,
     },
-    /// The demoted sender has a snapshot, and adopts it where this message is delivered. Level 3.
+    /// The demoted sender has a snapshot, and adopts it where this message is delivered.
     Promote {
         /// The round that began the snapshot's epoch. The message has no effect once that epoch has ended.
         round: RoundId,
     },
-    /// Acknowledges the pieces of a paced transfer within a round. Level 3.
+    /// Acknowledges the pieces of a paced transfer within a round.
     Received {
         /// The round.
         round: RoundId,
@@ -165,14 +165,14 @@ pub enum Message {
         /// The sender has received and verified the winner's state.
         is_complete: bool,
     },
-    /// A learner's request (`fetch.rs`). Level 2.
+    /// A learner's request (`fetch.rs`).
     Fetch {
         /// The source of the snapshot.
         to: NodeId,
         /// The bytes.
         request: Bytes,
     },
-    /// The response to a `Fetch`. Level 2.
+    /// The response to a `Fetch`.
     Fetched {
         /// The learner.
         to: NodeId,

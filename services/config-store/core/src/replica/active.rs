@@ -192,9 +192,7 @@ impl Replica {
 
     /// Completes an envelope for one attempt. A retry in another epoch decides on the exemption again.
     fn outgoing(&self, origin: u32, mut envelope: Envelope) -> Envelope {
-        if self.has_reserve() {
-            reserve::mark(&mut envelope, &self.tree);
-        }
+        reserve::mark(&mut envelope, &self.tree);
         Envelope { origin, ..envelope }
     }
 

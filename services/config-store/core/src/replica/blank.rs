@@ -36,7 +36,6 @@ impl Replica {
     pub(super) fn send_withheld_state(&mut self, awaited: bool) {
         if let Phase::Exchange(exchange) = &self.phase
             && awaited
-            && exchange.waits_for.is_none()
         {
             self.send_own_state(exchange.round);
         }

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::{
     confirmation::{Body, Confirmation},
-    level::Feature,
     message::{Message, PIECE_MAX},
     operation::{Envelope, Operation, RequestId},
     path::ConfigPath,
@@ -51,8 +50,7 @@ impl Replica {
         let Operation::SetMtime { path, .. } = &envelope.operation else { return None };
         let (confirmers, me) =
             (envelope.extensions.get(CONFIRMERS_TAG)?, self.settings.node.get().to_le_bytes());
-        let is_supported = self.settings.level >= Feature::LearnerTouches.level();
-        (is_supported && confirmers.chunks(me.len()).any(|node| node == me)).then(|| Touch {
+        confirmers.chunks(me.len()).any(|node| node == me).then(|| Touch {
             request: envelope.request,
             path: path.clone(),
             known: envelope.extensions.get(KNOWN_DIGEST_TAG).and_then(|digest| digest[..].try_into().ok()),

@@ -16,7 +16,6 @@ use super::{
 use crate::{
     epoch::Epoch,
     io::Reason,
-    level::Feature,
     message::{MemberState, Message, RoundId},
     sync,
 };
@@ -49,7 +48,7 @@ impl Group {
     /// The epoch that a round with these states begins. The demoted replicas can enter it too.
     pub(super) fn next_epoch(&self, states: &BTreeMap<NodeId, MemberState>) -> Epoch {
         let next = sync::next_epoch(self.ring, states).max(Epoch::after(self.demotions.skipped, self.ring));
-        // A narrowed round has its own quorum, and an older release may be observing it.
+        // A narrowed round has its own quorum.
         let skipped = if states.len() == self.members.len() { skipped_rounds(states) } else { 0 };
         Epoch { round: next.round.saturating_add(skipped), ..next }
     }
@@ -66,10 +65,9 @@ impl Replica {
         groups.flat_map(|group| group.members.iter().chain(&group.demotions.nodes)).copied().collect()
     }
 
-    /// Whether all members take part in the round, and support demotions.
-    pub(super) fn supports_demotion(&self, states: &BTreeMap<NodeId, MemberState>) -> bool {
-        let supports = |node: &NodeId| self.levels.supported_by(*node) >= Feature::Demotion.level();
-        states.len() == self.members().len() && states.keys().all(supports)
+    /// Whether all members take part in the round, which a demotion requires.
+    pub(super) fn is_full_round(&self, states: &BTreeMap<NodeId, MemberState>) -> bool {
+        states.len() == self.members().len()
     }
 
     /// The current round, if this replica's demotion would let the others write.
@@ -111,7 +109,7 @@ impl Replica {
         let others = states.keys().copied().filter(|node| !self.wiped_nodes.contains(node)).collect();
         let is_useful = self.may_demote
             && self.wiped_nodes.contains(&self.settings.node)
-            && self.supports_demotion(states)
+            && self.is_full_round(states)
             && self.could_continue(states, &others);
         if is_useful {
             self.request_demotion(*round, epoch, proposal.is_some());

@@ -2,6 +2,9 @@
 //!
 //! Every `State` carries an [`Announcement`]. All participants of a round receive the same ones, so they compute the same level
 //! for the epoch that follows. Nothing is stored: the level falls again when an older node joins.
+//!
+//! A member that announces less than [`Level::FLOOR`] is kept out of every round, so the others continue as if it did not respond.
+//! It does not follow their epoch either, because no release enters an epoch above its own level.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +15,7 @@ use quorate_types::NodeId;
 
 use super::{Replica, phase::Phase};
 use crate::{
-    level::{Announcement, Feature, Level},
+    level::{Announcement, Level},
     tree::COROSYNC_CONF,
 };
 
@@ -23,22 +26,23 @@ pub(super) struct Levels {
     agreed: Option<Level>,
     /// The last announcement of each node, including nodes that have gone offline since.
     pub(super) announced: BTreeMap<NodeId, Announcement>,
-    /// The nodes that have announced since the group last changed, and so cannot have been downgraded since.
-    pub(super) confirmed: BTreeSet<NodeId>,
+    /// The members that have announced less than [`Level::FLOOR`] since the group last changed.
+    pub(super) outdated: BTreeSet<NodeId>,
     /// Configured nodes and ring members in the last quorum view; empty before the first one.
     nodes: BTreeSet<NodeId>,
 }
 
 impl Levels {
-    pub(super) fn supported_by(&self, node: NodeId) -> Level {
-        self.announced.get(&node).map_or(Level::BASE, |announcement| announcement.supported)
+    fn supported_by(&self, node: NodeId) -> Level {
+        self.announced.get(&node).map_or(Level::FLOOR, |announcement| announcement.supported)
     }
 
     /// Sets the level of the epoch that these participants begin.
     pub(super) fn agree(&mut self, participants: &BTreeSet<NodeId>) {
         let limit = participants.iter().filter_map(|node| self.announced.get(node)?.limit).min();
         let supported = participants.iter().map(|node| self.supported_by(*node));
-        let level = supported.fold(limit.unwrap_or(Level::BASE), Level::min);
+        // Release 0.2.1 announces a limit of 1 for a node that it has not heard.
+        let level = supported.fold(limit.unwrap_or(Level::FLOOR), Level::min).max(Level::FLOOR);
         if self.agreed.replace(level) != Some(level) {
             tracing::info!(cluster_level = level.get(), "protocol level negotiated");
         }
@@ -53,31 +57,28 @@ impl Replica {
     }
 
     /// The lowest protocol level of all nodes, offline nodes included, as of the last epoch. A standalone node is at its own
-    /// level; a cluster member in local mode cannot know and is at [`Level::BASE`].
+    /// level; a cluster member in local mode cannot know and is at [`Level::FLOOR`].
     #[must_use]
     pub fn cluster_level(&self) -> Level {
         if !matches!(self.phase, Phase::Local(_)) {
-            return self.levels.agreed.unwrap_or(Level::BASE);
+            return self.levels.agreed.unwrap_or(Level::FLOOR);
         }
         let is_member = COROSYNC_CONF.parse().is_ok_and(|path| self.tree.get(&path).is_some());
-        if is_member { Level::BASE } else { self.settings.level }
+        if is_member { Level::FLOOR } else { self.settings.level }
     }
 
-    /// The gate for anything that older members cannot read. It is closed between epochs; within an epoch, all participants
-    /// return the same result.
+    /// The members that this replica rejects, because they run release 0.2.0 or an earlier one.
     #[must_use]
-    pub fn allows(&self, feature: Feature) -> bool {
-        matches!(self.phase, Phase::Active(_) | Phase::Local(_)) && self.cluster_level() >= feature.level()
+    pub fn outdated(&self) -> &BTreeSet<NodeId> {
+        &self.levels.outdated
     }
 
-    /// Whether essential writes are exempt from `limits.cfg`. Every member of the group must support that, learners included. An
-    /// operation is applied only in the epoch in which it was sent, and a change of the group ends the epoch.
-    #[must_use]
-    pub fn has_reserve(&self) -> bool {
-        let (levels, level) = (&self.levels, Feature::Reserve.level());
-        let supports = |node: &NodeId| levels.confirmed.contains(node) && levels.supported_by(*node) >= level;
-        self.settings.level >= level
-            && (!matches!(self.phase, Phase::Active(_)) || self.members().iter().all(supports))
+    /// Rejects a member whose announcement is below the floor.
+    pub(super) fn reject_outdated(&mut self, node: NodeId) {
+        self.levels.announced.remove(&node);
+        if self.levels.outdated.insert(node) {
+            tracing::error!(%node, "a member runs release 0.2.0 or earlier, and is rejected; upgrade it to 0.2.1 first");
+        }
     }
 
     /// The nodes that may keep the cluster below [`Replica::local_level`]: they run an older release, or are offline.

@@ -118,7 +118,7 @@ pub struct Settings {
     pub history: HistoryLimits,
     /// Whether this member has lost its store. Its empty tree then never begins a new history. Default `false`.
     pub store_was_lost: bool,
-    /// The highest protocol level to support. Default [`Level::OURS`]; [`Level::BASE`] announces nothing, like the first release.
+    /// The highest protocol level to support. Default [`Level::OURS`].
     pub level: Level,
 }
 
@@ -545,10 +545,15 @@ impl Replica {
 
     fn dispatch(&mut self, now: Instant, from: NodeId, incarnation: u64, serial: u64, message: Message) {
         match message {
+            Message::State { .. } if Announcement::from_serial(serial).supported < Level::FLOOR => {
+                self.reject_outdated(from);
+            }
+            // Its operations are still applied: a member of release 0.2.1 may have admitted it, and applies them too.
+            Message::SyncStart { .. } | Message::SyncRequest if self.levels.outdated.contains(&from) => {}
             Message::SyncStart { round, ring, participants, proposal } => {
                 self.sync_start(now, round, ring, participants, proposal);
             }
-            Message::Piece { round, to, bytes, .. } if to.is_empty() && self.supports_lineage() => {
+            Message::Piece { round, to, bytes, .. } if to.is_empty() => {
                 self.member_report(from, round, bytes);
             }
             Message::State { round, mut state } => {
@@ -608,7 +613,7 @@ impl Replica {
     fn quorum(&mut self, now: Instant, view: Option<QuorumView>) {
         let (could, awaited) = (self.may_start(), self.awaits_view());
         let was_exclusive = self.device.as_ref().is_some_and(|device| device.is_exclusive);
-        if let Some(view) = view.as_ref().filter(|_| self.supports_lineage()) {
+        if let Some(view) = &view {
             self.device.clone_from(&view.device);
             self.two_node.clone_from(&view.two_node);
             self.note_override(view);

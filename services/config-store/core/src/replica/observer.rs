@@ -101,8 +101,8 @@ impl Replica {
         let (winner, epoch) = (sync::winner(&states), group.next_epoch(&states));
         let target = &states[&winner];
         let has_begun = ready.values().all(|ready| *ready == (epoch, target.checksum));
-        if !has_begun || self.promised.max(self.epoch) >= epoch || !self.support_learners(&participants) {
-            return self.arm(now, self.request_delay());
+        if !has_begun || self.promised.max(self.epoch) >= epoch {
+            return self.arm(now, self.settings.step);
         }
         let reports = states.values().filter_map(|state| state.report.as_deref());
         let own = self.own_state();

@@ -95,7 +95,7 @@ impl Replica {
     }
 }
 
-/// The participants that belong to an overriding group; none if a participant runs an older release, which could not follow it.
+/// The participants that belong to an overriding group; none if a participant's report is missing.
 pub(super) fn overriding_nodes(states: &BTreeMap<NodeId, MemberState>) -> BTreeSet<NodeId> {
     let flags = states.iter().map(|(node, state)| Some((*node, state.report.as_ref()?.is_overriding)));
     let flags = flags.collect::<Option<Vec<_>>>().unwrap_or_default();

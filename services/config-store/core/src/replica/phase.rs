@@ -65,9 +65,6 @@ pub(super) struct Exchange {
     pub(super) participants: BTreeSet<NodeId>,
     pub(super) proposal: Option<Proposal>,
     pub(super) states: BTreeMap<NodeId, MemberState>,
-    /// The batch in flight when the round began. This replica reports its state only once it is stored, so that the others
-    /// continue without a replica whose disk hangs.
-    pub(super) waits_for: Option<BatchId>,
     /// A member requested admission, so another round must follow.
     pub(super) again: bool,
     pub(super) timer: StepTimer,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_types::NodeId;
 
 use super::{Replica, overriding::overriding_nodes, phase::Update};
-use crate::{level::Feature, message::MemberState, quorum::QuorumView};
+use crate::{message::MemberState, quorum::QuorumView};
 
 impl Replica {
     /// The view by which the group's votes are counted.
@@ -44,11 +44,9 @@ impl Replica {
     }
 
     /// Whether rule 8 or 10 keeps the other members of the ring from later continuing without the writes of these nodes.
-    /// Older releases lack rule 10, and an override suspends both rules.
+    /// An override suspends both rules.
     pub(super) fn may_be_reduced_to(&self, view: &QuorumView, nodes: &[NodeId]) -> bool {
-        let level = Feature::Lineage.level();
-        let is_old = |node: &NodeId| self.levels.announced.get(node).is_some_and(|it| it.supported < level);
-        if !self.supports_lineage() || view.is_overridden || view.votes.keys().any(is_old) {
+        if view.is_overridden {
             return false;
         }
         match &view.changing_rule {

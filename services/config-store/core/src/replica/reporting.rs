@@ -1,4 +1,4 @@
-//! Sends, receives and stores the level 3 part of a replica's state (`lineage.rs`).
+//! Sends, receives and stores the second part of a replica's state (`lineage.rs`).
 
 use std::{
     collections::BTreeSet,
@@ -12,7 +12,6 @@ use super::{Replica, phase::Phase, storing::InFlight, witness::Tenure};
 use crate::{
     entry::ROOT,
     epoch::Epoch,
-    level::Feature,
     lineage::{Lineage, REMOTE_EDIT, Report},
     message::{Message, RoundId, StreamKind},
     quorum::QuorumView,
@@ -37,15 +36,11 @@ pub(super) struct LocalEdit {
 }
 
 impl Replica {
-    pub(super) fn supports_lineage(&self) -> bool {
-        self.settings.level >= Feature::Lineage.level()
-    }
-
     pub(super) fn view_of_ring(&self) -> Option<&QuorumView> {
         self.view.as_ref().filter(|view| self.group.as_ref().is_some_and(|group| group.ring == view.ring))
     }
 
-    pub(super) fn own_report(&self) -> Option<Box<Report>> {
+    pub(super) fn own_report(&self) -> Box<Report> {
         let view = self.view_of_ring();
         let overridden = view.filter(|view| view.is_overridden);
         let edit_digest = self.local_edit().map(|edit| edit.digest);
@@ -56,17 +51,15 @@ impl Replica {
         // A member outside the round may be the edited node, whose votes this one has only inherited.
         let edit_digest = edit_digest
             .filter(|digest| *digest != REMOTE_EDIT || asserts_override || self.is_whole_ring_in_round());
-        self.supports_lineage().then(|| {
-            Box::new(Report {
-                lineage: self.lineage.clone(),
-                overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
-                asserts_override,
-                is_witness: self.is_witness(),
-                has_kept_vote: self.has_kept_vote(),
-                is_overriding: self.is_overriding(),
-                conf_version: self.conf_version(),
-                edit_digest,
-            })
+        Box::new(Report {
+            lineage: self.lineage.clone(),
+            overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
+            asserts_override,
+            is_witness: self.is_witness(),
+            has_kept_vote: self.has_kept_vote(),
+            is_overriding: self.is_overriding(),
+            conf_version: self.conf_version(),
+            edit_digest,
         })
     }
 
@@ -148,7 +141,7 @@ impl Replica {
 
     /// Starts one round for each tenure or override that begins during an epoch.
     pub(super) fn follow_report(&mut self, now: Instant) {
-        if !matches!(self.phase, Phase::Active(_)) || !self.supports_lineage() || !self.may_start() {
+        if !matches!(self.phase, Phase::Active(_)) || !self.may_start() {
             return;
         }
         let (old, new) = (self.reported, self.to_report());
@@ -180,7 +173,7 @@ impl Replica {
             .starts()
             .last()
             .is_some_and(|&(epoch, first)| epoch == self.epoch && first <= committed);
-        (may_fork && !is_covered && self.supports_lineage() && self.members().len() > 1).then_some(committed)
+        (may_fork && !is_covered && self.members().len() > 1).then_some(committed)
     }
 
     /// Stores the lineage whenever its committed version rises, until a fork would show. No later batch may follow.
@@ -194,7 +187,7 @@ impl Replica {
 
     /// The lineage for the next batch; `None` while the history is standalone.
     pub(super) fn stored_lineage(&self) -> Option<Bytes> {
-        if self.epoch == Epoch::LOCAL || !self.supports_lineage() {
+        if self.epoch == Epoch::LOCAL {
             return None;
         }
         // The only participant of an epoch commits by storing this very batch.

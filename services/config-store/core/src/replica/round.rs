@@ -17,7 +17,6 @@ use super::{
     demotion::Demotions,
     observer::Observer,
     phase::{Exchange, Group, Phase},
-    storing::InFlight,
     stragglers::{StepTimer, quick_stagger, stagger},
 };
 use crate::{
@@ -86,7 +85,7 @@ impl Replica {
         self.group = Some(Group { ring, members, demotions, round: None, settled: true });
         self.may_extend_override = true;
         self.exchange_timeouts = 0;
-        self.levels.confirmed.clear();
+        self.levels.outdated.clear();
         self.wiped_nodes.clear();
         self.awaited_nodes.clear();
         self.incompatible.clear();
@@ -138,7 +137,6 @@ impl Replica {
         };
         let (rank, step) = (u32::try_from(rank).expect("far fewer than 2^32 members"), self.settings.step);
         let delay = match self.phase {
-            _ if !self.support_learners([]) => step * rank,
             // The lower members may have no reason to request a round, and this node's HA lease is running out.
             Phase::Excluded(_) => quick_stagger(rank, step),
             // Writes are blocked until the round starts, and lower members may be slow.
@@ -146,13 +144,6 @@ impl Replica {
             _ => step * rank,
         };
         self.start_at = Some(now + wait + delay);
-    }
-
-    /// How long a member that cannot follow an epoch waits before it requests a round. If it is still slow, it delays that
-    /// round only briefly, unless a member is known to run an older release.
-    pub(super) fn request_delay(&self) -> Duration {
-        let announced = self.members().iter().filter(|node| self.levels.announced.contains_key(node));
-        if self.support_learners(announced) { self.settings.step } else { self.settings.rejoin_delay }
     }
 
     /// The longest time without progress while members exchange their states.
@@ -172,7 +163,7 @@ impl Replica {
         if matches!(self.phase, Phase::Excluded(_)) {
             // While its disk write is pending, this replica would only stall the round.
             if self.in_flight.is_some() {
-                return self.arm(now, self.request_delay());
+                return self.arm(now, self.settings.step);
             }
             self.send_control(Message::SyncRequest);
             self.phase = Phase::Waiting;
@@ -255,7 +246,7 @@ impl Replica {
             let is_stale =
                 matches!(self.phase, Phase::Exchange(_)) && !self.responders.contains(&round.starter);
             let is_demoted = self.is_demoted(self.settings.node);
-            let observes = is_demoted || (self.was_invited && !is_stale && self.support_learners([]));
+            let observes = is_demoted || (self.was_invited && !is_stale);
             if observes && !is_demoted && !self.has_announced {
                 self.send_state(round, &participants);
             }
@@ -267,20 +258,16 @@ impl Replica {
             if is_demoted && self.start_at.is_some() {
                 return;
             }
-            return self.arm(now, if observes { self.settings.rejoin_delay } else { self.request_delay() });
+            return self.arm(now, if observes { self.settings.rejoin_delay } else { self.settings.step });
         }
         let states = BTreeMap::new();
         self.was_invited = true;
-        // With learners, do not wait for the disk: a slow replica is excluded at the next step.
-        let waits_for =
-            self.in_flight.as_ref().map(InFlight::id).filter(|_| !self.support_learners(&participants));
         let timer = StepTimer::new(now);
-        let exchange = Exchange { round, participants, proposal, states, waits_for, again, timer };
+        let exchange = Exchange { round, participants, proposal, states, again, timer };
         self.enter(Phase::Exchange(exchange), Reason::RoundStarted);
-        if waits_for.is_none() {
-            self.send_own_state(round);
-            self.delivery.note_sent(now);
-        }
+        // The state does not wait for the disk: a slow replica is excluded at the next step.
+        self.send_own_state(round);
+        self.delivery.note_sent(now);
         self.arm(now, self.exchange_timeout());
     }
 
@@ -334,7 +321,7 @@ impl Replica {
             log_first: self.log.first(),
             epochs: self.epochs.clone(),
             electorates: self.electorates.clone(),
-            report: self.own_report(),
+            report: Some(self.own_report()),
         }
     }
 
@@ -351,7 +338,6 @@ impl Replica {
         }
         // Record the feature level even if the state is too late for its round.
         self.levels.announced.insert(from, announcement);
-        self.levels.confirmed.insert(from);
         let exchange = match &mut self.phase {
             Phase::Exchange(exchange) if exchange.round == round && exchange.participants.contains(&from) => {
                 exchange

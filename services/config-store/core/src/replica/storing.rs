@@ -28,10 +28,6 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
-    pub(super) fn id(&self) -> BatchId {
-        self.id
-    }
-
     /// The epoch and the committed version of the batch's lineage.
     pub(super) fn commit(&self) -> (Epoch, u64) {
         self.commit
@@ -138,12 +134,6 @@ impl Replica {
         {
             let (round, epoch, checksum) = (update.round, update.epoch, self.tree.checksum());
             self.send_control(Message::Ready { round, epoch, checksum });
-        }
-        if let Phase::Exchange(exchange) = &mut self.phase
-            && exchange.waits_for.take_if(|waits_for| *waits_for == batch).is_some()
-        {
-            let round = exchange.round;
-            self.send_own_state(round);
         }
         if let Some(mark) = in_flight.mark
             && !self.builder.is_clean()

@@ -12,7 +12,6 @@ use quorate_types::NodeId;
 
 use super::{Replica, phase::Phase};
 use crate::{
-    level::Feature,
     message::MemberState,
     sync::{self, CatchUp},
 };
@@ -69,22 +68,12 @@ impl StepTimer {
 }
 
 impl Replica {
-    /// Whether all these nodes announced that they support learners.
-    pub(super) fn support_learners<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
-        let level = Feature::Learners.level();
-        self.settings.level >= level && nodes.into_iter().all(|node| self.levels.supported_by(*node) >= level)
-    }
-
-    /// Whether a round may continue with these participants only. Blank ones do not count, which satisfies rule 7. A member that
-    /// is known to run an older release is waited for, because it catches up only in a round.
+    /// Whether a round may continue with these participants only. Blank ones do not count, which satisfies rule 7.
     pub(super) fn suffice(&self, states: &BTreeMap<NodeId, MemberState>, nodes: &BTreeSet<NodeId>) -> bool {
         let Some(view) = self.group_view.as_ref().filter(|_| self.may_start()) else { return false };
         let has_history = |node: &NodeId| states.get(node).is_some_and(|state| !state.is_blank());
         let voters: Vec<NodeId> = nodes.iter().copied().filter(has_history).collect();
-        let announced = self.members().iter().filter(|node| self.levels.announced.contains_key(node));
-        view.check(&voters).is_ok()
-            && self.support_learners(nodes.iter().chain(announced))
-            && self.satisfies_electorates(states, nodes)
+        view.check(&voters).is_ok() && self.satisfies_electorates(states, nodes)
     }
 
     /// Whether a member whose state is unknown may be left out early. After a start of the whole cluster, or an override of the
@@ -131,8 +120,7 @@ impl Replica {
         if is_enough {
             return Some((Remedy::Narrow, responded));
         }
-        (self.may_widen && participants.len() < self.members().len() && self.support_learners(&responded))
-            .then_some((Remedy::Widen, responded))
+        (self.may_widen && participants.len() < self.members().len()).then_some((Remedy::Widen, responded))
     }
 
     fn step_timer(&mut self) -> Option<&mut StepTimer> {

@@ -73,7 +73,7 @@ impl Touches {
     }
 }
 
-/// The participants that can confirm a touch. The one that has most recently sent a message comes first.
+/// The participants, which confirm a touch. The one that has most recently sent a message comes first.
 #[derive(Debug)]
 pub(super) struct Confirmers(pub(super) VecDeque<NodeId>);
 
@@ -101,9 +101,7 @@ impl Replica {
             && !self.touches.pending.contains_key(&id);
         let (epoch, mut confirmers) = match &self.phase {
             // The lease of a discarded history may cover guests that run elsewhere in the other one.
-            Phase::Learning(learner)
-                if is_admitted && learner.continues(self.committed) && !learner.confirmers.0.is_empty() =>
-            {
+            Phase::Learning(learner) if is_admitted && learner.continues(self.committed) => {
                 (learner.epoch(), Vec::from_iter(learner.confirmers.0.iter().copied()))
             }
             _ => return self.outputs.push_back(Output::Touched { handle, content: None }),

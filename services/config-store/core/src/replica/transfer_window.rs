@@ -53,7 +53,7 @@ impl Replica {
         states: &BTreeMap<NodeId, MemberState>,
     ) -> Option<TransferWindow> {
         let may_be_reduced = !target.electorates.0.is_empty() || !overriding_nodes(states).is_empty();
-        if !may_be_reduced || !self.supports_demotion(states) {
+        if !may_be_reduced || !self.is_full_round(states) {
             return None;
         }
         let current = current_nodes(target, states);

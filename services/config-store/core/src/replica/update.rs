@@ -173,7 +173,7 @@ impl Replica {
                 self.lineage.committed = fork::committed(&update.target, update.states.values());
             }
             (None, CatchUp::Index { .. }) => self.lineage = Lineage::default(),
-            // An older release does not pass on the overrides of its history.
+            // Without the winner's report, the overrides of its history are unknown.
             (None, CatchUp::Nothing | CatchUp::Delta) => self.lineage.origin = None,
         }
         self.lineage.follow(&self.log, &[]);
@@ -351,15 +351,11 @@ impl Replica {
         self.extend_overriding_group(&states);
         self.may_demote = true;
         self.levels.agree(&participants);
-        let has_learners = self.support_learners(&participants);
-        // Keep the longer timeout while a slow member must still rejoin through a round.
-        if participants.len() == self.members().len() || self.support_learners(self.members()) {
-            self.update_doublings = 0;
-        }
+        self.update_doublings = 0;
         // The winner then has the longest tail of the last epoch, since none of its members is absent.
         let is_complete = self.begun.as_ref().is_some_and(|(last, _)| *last == target.epoch)
             && self.epoch_members.is_subset(&participants);
-        self.activate(EpochStart { lineage, epoch, electorate, participants }, 0, false, has_learners);
+        self.activate(EpochStart { lineage, epoch, electorate, participants }, 0, false);
         if again {
             self.arm(now, std::time::Duration::ZERO);
         }
@@ -373,11 +369,11 @@ impl Replica {
     /// batch with the epoch.
     pub(super) fn enter_late(&mut self, start: EpochStart, position: u64) {
         self.promised = start.epoch;
-        self.activate(start, position, true, true);
+        self.activate(start, position, true);
         self.resolve_requests(false);
     }
 
-    fn activate(&mut self, start: EpochStart, position: u64, is_late: bool, has_learners: bool) {
+    fn activate(&mut self, start: EpochStart, position: u64, is_late: bool) {
         let EpochStart { lineage, epoch, electorate, participants } = start;
         self.epoch = epoch;
         let stored = electorate.clone().or_else(|| self.device_electorate());
@@ -405,8 +401,7 @@ impl Replica {
         self.exchange_timeouts = 0;
         self.delivery = DeliveryTime::default();
         (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);
-        self.epoch_members =
-            if has_learners { self.receivers().into_iter().collect() } else { participants.clone() };
+        self.epoch_members = self.receivers().into_iter().collect();
         self.begun = Some((epoch, participants));
         self.recount();
     }

@@ -37,8 +37,8 @@ pub(super) struct Download {
     pub(super) requested: Instant,
     /// How long the ring took to deliver the request for the snapshot; zero until then.
     pub(super) delivery: Duration,
-    /// How long its response took. Unlike the local delivery, that includes the link.
-    pub(super) opening: Option<Duration>,
+    /// Its response has arrived.
+    pub(super) is_open: bool,
     pub(super) pace: Pace,
     /// When the outstanding request times out.
     pub(super) deadline: Option<Instant>,
@@ -59,7 +59,7 @@ impl Download {
             source,
             requested,
             delivery: Duration::ZERO,
-            opening: None,
+            is_open: false,
             pace,
             deadline: Some(deadline),
             backlog: None,

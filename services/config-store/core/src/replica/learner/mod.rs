@@ -35,7 +35,6 @@ use crate::{
     epoch::Epoch,
     fetch::{LogEnd, Query, Request, Response},
     io::{Output, Progress, Reason},
-    level::Feature,
     message::Message,
     transfer::bucket_sums,
 };
@@ -44,10 +43,6 @@ use crate::{
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a source has for a piece, in addition to the time of the fastest one.
 const PIECE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The same if the source runs release 0.2.0, and sends only pieces of the full size.
-const UNPACED_TIMEOUT: Duration = Duration::from_millis(2500);
-/// If the request for the snapshot, with its 8 KiB of sums, gets its response within this time, the ring carries such a piece in time.
-const FAST_OPENING: Duration = Duration::from_millis(75);
 /// This many timeouts are attributed to hung sources or gateways. After them all nodes seem to be slow, and each doubles both limits.
 const SHORT_TIMEOUTS: u32 = 4;
 /// The limits stop doubling at about a minute.
@@ -69,8 +64,6 @@ pub(super) struct Learner {
     diverged: bool,
     /// Bucket sums have missed a difference.
     compares_all: bool,
-    /// The other members support [`Feature::PacedTransfers`].
-    is_paced: bool,
     parts: BTreeMap<NodeId, Parts>,
     /// The last durability report of each member.
     reports: BTreeMap<NodeId, Mark>,
@@ -115,11 +108,10 @@ impl Learner {
         timeout * (1 << self.timeouts.saturating_sub(SHORT_TIMEOUTS - 1).min(DOUBLINGS_MAX))
     }
 
-    /// Counts a timeout; that of a point-to-point call also as a failed call, unless a slow link can explain it.
+    /// Counts a timeout; that of a point-to-point call also as a failed call.
     fn timed_out(&mut self) {
         self.timeouts = self.timeouts.saturating_add(1);
-        let opening = self.download.as_ref().and_then(|download| download.opening);
-        if opening.is_some_and(|time| self.is_paced || time <= FAST_OPENING) && self.route.is_direct() {
+        if self.download.as_ref().is_some_and(|download| download.is_open) && self.route.is_direct() {
             self.route.call_failed();
         }
     }
@@ -192,18 +184,10 @@ impl Replica {
 
     pub(super) fn start_learning(&mut self, start: EpochStart, common: u64, diverged: bool) {
         tracing::info!(node = %self.settings.node, epoch = %start.epoch, version = self.tree.version(), "catching up as a learner");
-        // Every member decodes the requests on the ring. One that has announced nothing only counts them as malformed.
-        let announced = self.members().iter().filter(|node| self.levels.announced.contains_key(node));
-        let levels = start.participants.iter().chain(announced).map(|node| self.levels.supported_by(*node));
-        let is_paced = levels.fold(self.settings.level, Ord::min) >= Feature::PacedTransfers.level();
-        let confirms = |node: &NodeId| {
-            self.levels.supported_by(*node).min(self.settings.level) >= Feature::LearnerTouches.level()
-        };
         self.has_seen_history = true;
-        let confirmers = Confirmers(start.participants.iter().copied().filter(confirms).collect());
+        let confirmers = Confirmers(start.participants.iter().copied().collect());
         self.phase = Phase::Learning(Box::new(Learner {
             confirmers,
-            is_paced,
             sources: Sources::new(&start.participants, self.settings.node),
             start,
             common,
@@ -248,14 +232,14 @@ impl Replica {
         if learner.leaves_at.is_some() {
             return;
         }
-        let timeout = learner.backed_off(if learner.is_paced { PIECE_TIMEOUT } else { UNPACED_TIMEOUT });
+        let timeout = learner.backed_off(PIECE_TIMEOUT);
         let Some(download) = &mut learner.download else { return self.open_download(now) };
         if download.deadline.is_some() || !self.staging.has_room() {
             return;
         }
         // Not within the index, which a failed call would start over.
         if download.difference.is_some() && learner.route.retry_direct(now) {
-            download.pace = Pace::new(learner.is_paced);
+            download.pace = Pace::new();
         }
         learner.sources.request_sent();
         download.requested = now;
@@ -279,11 +263,10 @@ impl Replica {
         self.transfers += 1;
         let transfer = self.settings.incarnation.wrapping_add(self.transfers);
         let sums = if learner.compares_all { Vec::new() } else { bucket_sums(&self.tree) };
-        let log_end = learner.is_paced.then(|| LogEnd { version: self.log.tip(), chain: *self.log.chain() });
+        let log_end = Some(LogEnd { version: self.log.tip(), chain: *self.log.chain() });
         let query = Query::Open { epoch: learner.start.epoch, log_end, sums };
         // Until the request is delivered, the source is not at fault, and another request would only wait behind this one.
-        learner.download =
-            Some(Download::new(transfer, source, Pace::new(learner.is_paced), now, now + RING_TIMEOUT_MAX));
+        learner.download = Some(Download::new(transfer, source, Pace::new(), now, now + RING_TIMEOUT_MAX));
         let request = Request { learner: self.settings.node, transfer, query }.encode();
         self.send_control(Message::Fetch { to: source, request });
     }
@@ -341,9 +324,8 @@ impl Replica {
         let Some(download) = &mut learner.download else { return };
         self.stats.transfer_bytes_received += chunk.bytes.len() as u64;
         let time = now.saturating_duration_since(download.requested);
-        match download.opening {
-            Some(_) => download.pace.record(chunk.bytes.len(), time),
-            None => download.opening = Some(time),
+        if std::mem::replace(&mut download.is_open, true) {
+            download.pace.record(chunk.bytes.len(), time);
         }
         let staged = self.staging.size();
         if let Err(error) = download.receive(chunk, &self.tree, &mut self.staging, &mut self.builder) {

@@ -21,13 +21,11 @@ pub(super) struct Pace {
     piece_bytes: usize,
     /// The shortest response time so far.
     latency: Option<Duration>,
-    /// The source sends only pieces of the full size.
-    is_fixed: bool,
 }
 
 impl Pace {
-    pub(super) fn new(is_paced: bool) -> Self {
-        Self { piece_bytes: if is_paced { PIECE_MIN } else { PIECE_MAX }, latency: None, is_fixed: !is_paced }
+    pub(super) fn new() -> Self {
+        Self { piece_bytes: PIECE_MIN, latency: None }
     }
 
     pub(super) fn piece_bytes(&self) -> usize {
@@ -46,7 +44,7 @@ impl Pace {
         let latency = self.latency.map_or(time, |latency| latency.min(time));
         self.latency = Some(latency);
         let excess = time.saturating_sub(latency);
-        if excess >= SLOW && !self.is_fixed {
+        if excess >= SLOW {
             self.piece_bytes = (self.piece_bytes / 2).max(PIECE_MIN);
         } else if excess <= FAST && bytes >= self.piece_bytes {
             self.piece_bytes = (self.piece_bytes * if cost <= VERY_FAST { 8 } else { 2 }).min(PIECE_MAX);
@@ -73,13 +71,13 @@ mod tests {
     #[test]
     fn the_size_depends_on_the_bandwidth_and_not_on_the_latency() {
         let links = [(1, 100_000), (900, 100_000), (1, 100), (900, 100), (1, 20)];
-        let sizes = links.map(|(latency, rate)| settle(&mut Pace::new(true), latency, rate));
+        let sizes = links.map(|(latency, rate)| settle(&mut Pace::new(), latency, rate));
         assert_eq!(sizes, [256, 256, 32, 32, 16]);
     }
 
     #[test]
     fn the_size_shrinks_when_the_link_slows_down() {
-        let mut pace = Pace::new(true);
+        let mut pace = Pace::new();
         settle(&mut pace, 1, 100_000);
         assert_eq!(settle(&mut pace, 1, 100), 64);
         assert_eq!(settle(&mut pace, 1, 1), 4);
@@ -87,21 +85,21 @@ mod tests {
 
     #[test]
     fn a_fast_link_has_the_full_size_after_two_pieces() {
-        let mut pace = Pace::new(true);
+        let mut pace = Pace::new();
         (0..2).for_each(|_| pace.record(pace.piece_bytes(), Duration::from_millis(2)));
         assert_eq!(pace.piece_bytes(), PIECE_MAX);
     }
 
     #[test]
     fn a_stalled_first_piece_does_not_permit_slow_ones() {
-        let mut pace = Pace::new(true);
+        let mut pace = Pace::new();
         pace.record(PIECE_MIN, Duration::from_millis(1400));
         assert_eq!(settle(&mut pace, 1, 20), 16);
     }
 
     #[test]
     fn a_short_piece_does_not_raise_the_size() {
-        let mut pace = Pace::new(true);
+        let mut pace = Pace::new();
         pace.record(100, Duration::ZERO);
         assert_eq!(pace.piece_bytes(), PIECE_MIN);
     }
