@@ -76,12 +76,6 @@ impl Client {
         self.channel.clone()
     }
 
-    /// A client of the local node, if this one addresses another node with `--at`.
-    #[must_use]
-    pub fn local(&self) -> Option<Self> {
-        self.global.at.as_ref().map(|_| Self::new(&Global { at: None, ..self.global.clone() }))
-    }
-
     /// Who may log in.
     #[must_use]
     pub fn access(&self) -> AccessServiceClient<DaemonChannel> {

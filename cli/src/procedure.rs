@@ -159,19 +159,3 @@ pub(crate) async fn cancel(client: &Client, id: &str) -> Result<(), Error> {
     let response = ProcedureServiceClient::new(client.channel()).cancel_procedure(request).await;
     response.map(drop).map_err(client.failure())
 }
-
-/// Runs a cluster-wide command on the node of `--at`, or on this node if that one is too old to have clusterd.
-///
-/// # Errors
-/// Those of the command.
-pub(crate) async fn on_capable_node<T>(
-    client: &Client,
-    mut command: impl AsyncFnMut(&Client) -> Result<T, Error>,
-) -> Result<T, Error> {
-    match (command(client).await, client.local()) {
-        (Err(Error::Call(status)), Some(local)) if status.code() == Code::Unimplemented => {
-            command(&local).await
-        }
-        (result, _) => result,
-    }
-}

@@ -13,13 +13,8 @@ use quorate_proto::{
 };
 use quorate_types::Reason;
 use serde::Serialize;
-use tonic::Code;
 
-use super::{
-    follow,
-    options::{Options, for_older_node},
-    outdated, stream,
-};
+use super::{follow, options::Options, stream};
 use crate::{
     client::Client,
     error::Error,
@@ -153,9 +148,9 @@ pub(super) async fn dump(cli: Cli, client: &Client, out: &mut Output<'_>) -> Res
         stream::dump(client, api::DumpGuestRequest { vmid, settings, ..Default::default() }, cli.quiet)
             .await?;
     } else if cli.quiet && !out.is_json() {
-        run(&cli, &vmids, &settings, client, &mut Output::new(Format::Text, &mut std::io::sink())).await?;
+        run(&vmids, &settings, client, &mut Output::new(Format::Text, &mut std::io::sink())).await?;
     } else {
-        run(&cli, &vmids, &settings, client, out).await?;
+        run(&vmids, &settings, client, out).await?;
     }
     Ok(Exit::Success)
 }
@@ -197,7 +192,6 @@ async fn owners(client: &Client) -> BTreeMap<u32, String> {
 
 /// Backs up the guests. Each node's hook script sees those of that node as one job.
 async fn run(
-    cli: &Cli,
     vmids: &[u32],
     settings: &[api::ConfigEntry],
     client: &Client,
@@ -224,7 +218,7 @@ async fn run(
             keeps_job_open,
             ..Default::default()
         };
-        let result = one(cli, request, &seen, client, out).await;
+        let result = one(request, &seen, client, out).await;
         if seen.job_start.get() && keeps_job_open {
             open.insert(node.cloned());
         }
@@ -249,53 +243,22 @@ async fn run(
 }
 
 async fn one(
-    cli: &Cli,
     request: api::DumpGuestRequest,
     seen: &Seen,
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
     let vmid = request.vmid;
-    let note = |event: Option<api::TaskEvent>| event.inspect(|_| seen.log.set(true));
-    let archive = match ArchiveServiceClient::new(client.channel()).dump_guest(request.clone()).await {
-        Err(status) if status.code() == Code::Unimplemented && cli.options.script.is_none() => {
-            let (request, lacking) = for_older_node(vmid, &request.settings)?;
-            for key in lacking {
-                remark(
-                    "warning",
-                    &format!("--{key} is ignored for guest {vmid}: its node runs an older release"),
-                );
-            }
-            let responses = client.archives().backup(request).await.map_err(client.failure())?.into_inner();
-            let read = |response: api::BackupResponse| (note(response.event), response.archive);
-            follow(client, vmid, responses, read, out).await?
-        }
-        response => {
-            let read = |response: api::DumpGuestResponse| {
-                seen.job_start.update(|started| started || response.job_started);
-                (note(response.event), response.archive)
-            };
-            follow(client, vmid, response.map_err(outdated(client, "--script"))?.into_inner(), read, out)
-                .await?
-        }
+    let response = ArchiveServiceClient::new(client.channel()).dump_guest(request).await;
+    let read = |response: api::DumpGuestResponse| {
+        seen.job_start.update(|started| started || response.job_started);
+        (response.event.inspect(|_| seen.log.set(true)), response.archive)
     };
-    if let Some(warning) = missing_protection(cli, &archive) {
-        remark("warning", &warning);
-    }
+    let archive = follow(client, vmid, response.map_err(client.failure())?.into_inner(), read, out).await?;
     let api::Archive { path, volume_id, file_bytes, node, .. } = archive;
     let text = format!("INFO: finished backup of VM {vmid}: {path} on node {node}");
     out.line(&Archive { event: "archive", vmid, node, path, volume_id, file_bytes }, || text)?;
     Ok(())
-}
-
-/// The warning for a node that has ignored `--protected`.
-fn missing_protection(cli: &Cli, archive: &api::Archive) -> Option<String> {
-    let api::Archive { node, path, protected, .. } = archive;
-    (cli.options.protected == Some(true) && !protected).then(|| {
-        format!(
-            "the archive is not protected, as node {node} runs release 0.1.0; create {path}.protected there"
-        )
-    })
 }
 
 #[cfg(test)]
@@ -304,31 +267,20 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_node_that_ignores_the_protection_is_reported() {
-        let warning = |line: &str, protected| {
-            let archive = api::Archive { path: "/a.vma".into(), protected, ..Default::default() };
-            missing_protection(&Cli::try_parse_from(line.split(' ')).unwrap(), &archive)
-        };
-        assert!(warning("vzdump 100 --protected", false).unwrap().contains("/a.vma.protected"));
-        assert_eq!([warning("vzdump 100 --protected", true), warning("vzdump 100", false)], [None, None]);
-    }
-
     fn parse(line: &str) -> Result<Cli, clap::Error> {
         Cli::try_parse_from(crate::program::normalised::<Cli>(line.split(' ').map(Into::into))?)
-    }
-
-    fn older_request(line: &str) -> api::BackupRequest {
-        for_older_node(100, &parse(line).unwrap().options.settings().unwrap()).unwrap().0
     }
 
     #[test]
     fn the_options_of_the_original_are_understood() {
         let line = "vzdump 100 101,102 --mode stop --compress zstd --storage nfs --bwlimit 100 --prune-backups keep-last=2";
         assert_eq!(parse(line).unwrap().vmids.concat(), [100, 101, 102]);
-        let wanted = older_request(line);
-        assert_eq!((wanted.mode(), wanted.compression()), (api::BackupMode::Stop, api::Compression::Zstd));
-        assert_eq!((wanted.bytes_per_second, wanted.prune_backups.as_str()), (102_400, "keep-last=2"));
+        let settings = parse(line).unwrap().options.settings().unwrap();
+        let settings: Vec<_> = settings.iter().map(|it| format!("{}={}", it.key, it.value)).collect();
+        assert_eq!(
+            settings.join(" "),
+            "mode=stop storage=nfs compress=zstd bwlimit=100 prune-backups=keep-last=2"
+        );
         assert!(parse("vzdump --all 1 --exclude 100,101").is_ok());
         assert_eq!(parse("vzdump --quiet 1 --all 0 100 --stdout 0").unwrap().vmids.concat(), [100]);
         for bad in
@@ -341,11 +293,5 @@ mod tests {
         }
         let lines = ["vzdump --exclude 100", "vzdump --all 0 --pool a", "vzdump --all 0 --exclude 100"];
         assert_eq!(lines.map(|line| parse(line).unwrap().selects_from_node().unwrap()), [true, true, false]);
-    }
-
-    #[test]
-    fn an_older_node_prunes_no_more_than_the_options_allow() {
-        assert_eq!(older_request("vzdump 100 --maxfiles 7").prune_backups, "keep-last=7");
-        assert_eq!(older_request("vzdump 100 --maxfiles 1 --remove 0").prune_backups, "keep-all=1");
     }
 }

@@ -9,12 +9,9 @@ pub(crate) mod stream;
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::CommandFactory as _;
-use quorate_daemon::status;
-use quorate_types::Reason;
-use tonic::{Code, Status};
 
 pub(crate) use follow::{follow, follow_with};
-pub(crate) use restore::{archive, check_trust_supported};
+pub(crate) use restore::archive;
 
 use crate::{
     client::Client,
@@ -28,18 +25,6 @@ use crate::{
 /// The definitions of both programs' arguments.
 pub(crate) fn commands() -> [clap::Command; 2] {
     [dump::Cli::command(), restore::Cli::command()]
-}
-
-/// Like [`Client::failure`], for a call that a node of an older release lacks.
-pub(crate) fn outdated(client: &Client, feature: &str) -> impl Fn(Status) -> Error {
-    move |status| {
-        if status.code() != Code::Unimplemented {
-            return client.failure()(status);
-        }
-        let message =
-            format!("the node runs an older release, which lacks {feature}; upgrade it; nothing was changed");
-        status::plain(Code::FailedPrecondition, Reason::NodeOutdated, message).into()
-    }
 }
 
 /// Reads the single argument `help` as `--help`.

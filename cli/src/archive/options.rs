@@ -3,11 +3,7 @@
 use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
-use quorate_formats::{
-    jobs::{BackupOptions, NOTIFICATION_KEYS},
-    syntax::section::Section,
-};
-use quorate_proto::guest::v1::{BackupMode, BackupRequest, Compression, ConfigEntry};
+use quorate_proto::guest::v1::ConfigEntry;
 
 use crate::error::Error;
 
@@ -104,40 +100,4 @@ impl Options {
             |(key, value): (&str, Option<String>)| Some(ConfigEntry { key: key.to_owned(), value: value? });
         Ok(settings.into_iter().filter_map(entry).collect())
     }
-}
-
-/// The request for a node of release 0.2.0 or earlier, and the keys that it cannot apply.
-pub(super) fn for_older_node(
-    vmid: u32,
-    settings: &[ConfigEntry],
-) -> Result<(BackupRequest, Vec<&'static str>), Error> {
-    let mut section = Section::default();
-    section.settings.extend(settings.iter().map(|entry| (entry.key.clone(), entry.value.clone())));
-    let options = BackupOptions::of(&section).map_err(|problem| Error::Parameters(vec![problem]))?;
-    let mode = match options.mode.as_str() {
-        "stop" => BackupMode::Stop,
-        "suspend" => BackupMode::Suspend,
-        _ => BackupMode::Snapshot,
-    };
-    let compression = match options.compress.as_str() {
-        "gzip" => Compression::Gzip,
-        "zstd" => Compression::Zstd,
-        "lzo" | "1" => Compression::Lzo,
-        _ => Compression::Unspecified,
-    };
-    let request = BackupRequest {
-        vmid,
-        mode: mode.into(),
-        storage: options.storage,
-        directory: options.directory,
-        compression: compression.into(),
-        bytes_per_second: u64::from(options.kib_per_second) << 10,
-        prune_backups: options.prune_backups,
-        notes: options.notes,
-        stop_timeout_ms: u64::from(options.stop_wait_minutes) * 60_000,
-        protected: options.is_protected,
-        notification: Vec::new(),
-    };
-    let lacking = ["exclude-path", "stdexcludes", "tmpdir"].into_iter().chain(NOTIFICATION_KEYS);
-    Ok((request, lacking.filter(|key| section.get(key).is_some()).collect()))
 }

@@ -1,10 +1,8 @@
 //! `qmrestore`: archives become machines.
 
-use quorate_daemon::status;
 use quorate_proto::guest::v1 as api;
-use quorate_types::Reason;
 use serde_json::json;
-use tonic::{Code, Request};
+use tonic::Request;
 
 use super::{follow, stream};
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output};
@@ -76,9 +74,6 @@ pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> 
     if cli.archive == stream::STDIN {
         stream::restore(client, api::GuestType::VirtualMachine, request, out).await?;
     } else {
-        if request.trust_archive {
-            check_trust_supported(client).await?;
-        }
         let answers =
             client.archives().restore(Request::new(request)).await.map_err(client.failure())?.into_inner();
         let read = |answer: api::RestoreResponse| (answer.event, Some(answer.vmid).filter(|vmid| *vmid != 0));
@@ -86,20 +81,6 @@ pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> 
     }
     out.line(&json!({ "event": "restored", "vmid": vmid }), || format!("INFO: restored VM {vmid}"))?;
     Ok(Exit::Success)
-}
-
-/// Fails if the node would ignore `--trust-archive`.
-pub(crate) async fn check_trust_supported(client: &Client) -> Result<(), Error> {
-    match client.guests().get_features(client.request(api::GetFeaturesRequest { vmid: 0 })).await {
-        Ok(features) if features.get_ref().trust_archive => Ok(()),
-        Err(status) if status.code() != Code::Unimplemented => Err(client.failure()(status)),
-        _ => {
-            let message = "the node runs an older release, which would ignore --trust-archive; upgrade it, or omit the \
-                           option; nothing was changed";
-            let none: [(&str, &str); 0] = [];
-            Err(status::error(Code::FailedPrecondition, Reason::NodeOutdated, message, none).into())
-        }
-    }
 }
 
 /// A file by its whole path: the daemon works somewhere else.

@@ -12,7 +12,7 @@ use quorate_proto::guest::v1::{
 use tokio::{io::AsyncWriteExt as _, sync::mpsc};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 
-use super::{follow, follow::warning, outdated};
+use super::{follow, follow::warning};
 use crate::{
     client::Client,
     error::Error,
@@ -50,7 +50,7 @@ pub(super) async fn dump(
     let request =
         api::DumpGuestRequest { streamed: true, idle_timeout_ms: idle_timeout_ms(client), ..request };
     let response = ArchiveServiceClient::new(client.channel()).dump_guest(request).await;
-    let mut responses = response.map_err(outdated(client, "--stdout"))?.into_inner();
+    let mut responses = response.map_err(client.failure())?.into_inner();
     while let Some(response) = responses.message().await.map_err(client.failure())? {
         stdout.write_all(&response.data).await.map_err(failed)?;
         if let Some(Event::Message(message)) = response.event.and_then(|event| event.event) {
@@ -96,7 +96,7 @@ pub(crate) async fn restore(
     };
     let messages = tokio_stream::once(first).chain(ReceiverStream::new(chunks));
     let response = ArchiveServiceClient::new(client.channel()).restore_stream(messages).await;
-    let responses = response.map_err(outdated(client, "a restore from standard input"))?.into_inner();
+    let responses = response.map_err(client.failure())?.into_inner();
     let read = |response: api::RestoreStreamResponse| (response.event, (response.vmid != 0).then_some(()));
     // This restore does not outlive the command.
     let result = follow(client, vmid, responses, read, out).await;

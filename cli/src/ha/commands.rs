@@ -117,7 +117,7 @@ pub(crate) async fn unless_queued<T>(
 ) -> Result<Option<T>, Error> {
     match response.map(Response::into_inner) {
         Ok(response) if is_queued(&response) => {}
-        // The guest's node runs release 0.2.0 or older, or its had is down.
+        // The had of the guest's node is down.
         Err(status) if is_managed(&status) => {
             let settings = vec![Setting { key: "state".to_owned(), value: state.to_owned() }];
             let request = SetResourceRequest { sid: vmid.to_string(), settings, ..Default::default() };

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::commands::CONTAINER;
 use crate::{
-    archive::{archive, check_trust_supported, follow, stream},
+    archive::{archive, follow, stream},
     client::Client,
     error::Error,
     exit::Exit,
@@ -248,9 +248,6 @@ pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output
         };
         stream::restore(client, CONTAINER, options, out).await?;
     } else {
-        if request.trust_archive {
-            check_trust_supported(client).await?;
-        }
         let responses =
             client.containers().restore_container(request).await.map_err(client.failure())?.into_inner();
         let read =

@@ -106,18 +106,15 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     }
     // Installed first: a Ctrl-C during the call must cancel the evacuation that the call starts.
     let interrupts = signal(SignalKind::interrupt()).map_err(|error| Error::Start(error.into()))?;
-    let (client, started) = procedure::on_capable_node(client, async |client| {
-        let request = client.request(EvacuateNodeRequest { options: Some(args.options()) });
-        let response = EvacuationServiceClient::new(client.channel()).evacuate_node(request).await;
-        Ok((client.clone(), response.map_err(client.failure())?.into_inner()))
-    })
-    .await?;
+    let request = client.request(EvacuateNodeRequest { options: Some(args.options()) });
+    let response = EvacuationServiceClient::new(client.channel()).evacuate_node(request).await;
+    let started = response.map_err(client.failure())?.into_inner();
     if started.already_running {
         let node = &args.node;
         remark("warning", &format!("node '{node}' is already being evacuated; following that evacuation"));
     }
     let mut report = Report::default();
-    let result = follow(&client, &started.procedure_id, interrupts, &mut report, out).await?;
+    let result = follow(client, &started.procedure_id, interrupts, &mut report, out).await?;
     let left: Vec<String> = report.left.iter().map(|(vmid, reason)| format!("{vmid}: {reason}")).collect();
     if result.is_none() {
         let (moved, left) = (report.moved.len(), left.len());
@@ -238,12 +235,9 @@ impl Report {
 }
 
 async fn dry_run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let mut plan = procedure::on_capable_node(client, async |client| {
-        let request = client.request(PlanEvacuationRequest { options: Some(args.options()) });
-        let response = EvacuationServiceClient::new(client.channel()).plan_evacuation(request).await;
-        Ok(response.map_err(client.failure())?.into_inner())
-    })
-    .await?;
+    let request = client.request(PlanEvacuationRequest { options: Some(args.options()) });
+    let response = EvacuationServiceClient::new(client.channel()).plan_evacuation(request).await;
+    let mut plan = response.map_err(client.failure())?.into_inner();
     let (mut is_empty, mut is_blocked, mut exit) = (true, false, Exit::Success);
     while let Some(guest) = plan.message().await.map_err(client.failure())? {
         let PlanEvacuationResponse { vmid, target, obstacles, reason, blocks_all } = guest;

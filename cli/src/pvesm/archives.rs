@@ -7,7 +7,7 @@ use quorate_proto::guest::v1::{
 use serde_json::{Value, json};
 
 use crate::{
-    archive::{archive, outdated},
+    archive::archive,
     client::Client,
     error::Error,
     exit::Exit,
@@ -101,7 +101,7 @@ pub(super) async fn prune(args: PruneArgs, client: &Client, out: &mut Output<'_>
     };
     let mut rows = vec![["Backup", "Backup-ID", "Prune-Mark"].map(str::to_owned).to_vec()];
     let mut document: Vec<Value> = Vec::new();
-    for one in archives.map_err(outdated(client, "prune-backups"))? {
+    for one in archives.map_err(client.failure())? {
         let kind = if one.r#type() == GuestType::Container { "lxc" } else { "qemu" };
         let mark = match one.mark() {
             PruneMark::Keep => "keep",
@@ -123,7 +123,7 @@ pub(super) async fn extract_config(
 ) -> Result<Exit, Error> {
     let request = client.storage_request(api::GetArchiveConfigRequest { archive: archive(&args.volume)? });
     let response = service(client).get_archive_config(request).await;
-    let text = response.map_err(outdated(client, "extractconfig"))?.into_inner().text;
+    let text = response.map_err(client.failure())?.into_inner().text;
     out.answer(&json!({ "config": text }), || text)?;
     Ok(Exit::Success)
 }

@@ -1,14 +1,11 @@
 //! `qm clone` and `qm template`.
 
-mod older;
-
 use std::time::Duration;
 
 use quorate_daemon::client::deadline;
 use quorate_formats::syntax::property::boolean;
 use quorate_proto::{
     guest::v1::{self as api, CloneMode},
-    migration::v1::MigrateRequest,
     quorum::v1::{GetStatusRequest, quorum_node::State},
 };
 use serde_json::json;
@@ -16,13 +13,7 @@ use tokio_stream::StreamExt as _;
 use tonic::{Request, Streaming};
 
 use super::migrate;
-use crate::{
-    archive::follow_with,
-    client::Client,
-    error::Error,
-    exit::Exit,
-    output::{Output, remark},
-};
+use crate::{archive::follow_with, client::Client, error::Error, exit::Exit, output::Output};
 
 /// The default deadline for renaming or deleting a VM's volumes.
 const VOLUMES: Duration = Duration::from_secs(60);
@@ -102,44 +93,24 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         pool: args.pool,
         ..Default::default()
     };
-    let mut own_migration = None;
     if let Some(target) = args.target
-        && let Some(source) = source_node(client, vmid, &target).await?
+        && is_other_node(client, vmid, &target).await?
     {
-        if older::needs_migration(client, vmid).await? {
-            own_migration = Some(older::plan_migration(client, &source, target, &mut request).await?);
-        } else {
-            (request.target, request.migrate) = (target, true);
-        }
+        (request.target, request.migrate) = (target, true);
     }
-    let has_new_options = request.mode() == CloneMode::Linked
-        || [&request.format, &request.snapshot, &request.description, &request.pool]
-            .iter()
-            .any(|field| !field.is_empty());
     let mut responses =
         client.archives().clone_guest(Request::new(request)).await.map_err(client.failure())?.into_inner();
     let read = |response: api::CloneGuestResponse| {
         let new_vmid = response.vmid.max(response.migrating_vmid);
-        let end = (new_vmid != 0).then_some((new_vmid, response.mode(), response.vmid == 0));
+        let end = (new_vmid != 0).then_some((new_vmid, response.vmid == 0));
         (response.event, end)
     };
     // A linked clone runs beside the template's task, which may be a backup or a full clone.
     let is_full: fn(&api::CloneGuestResponse) -> bool = |response| response.mode() != CloneMode::Linked;
-    let (new_vmid, mode, is_migrating) =
+    let (new_vmid, is_migrating) =
         follow_with(client, vmid, &mut responses, Some(is_full), read, out).await?;
-    if has_new_options && mode == CloneMode::Unspecified {
-        remark(
-            "warning",
-            "the VM's node runs release 0.1.0, which has made a plain full clone of the current state",
-        );
-    }
-    let exit = match own_migration {
-        Some(migration) => {
-            older::migrate(MigrateRequest { vmid: new_vmid, ..migration }, client, out).await?
-        }
-        None if is_migrating => follow_migration(new_vmid, responses, client, out).await?,
-        None => Exit::Success,
-    };
+    let exit =
+        if is_migrating { follow_migration(new_vmid, responses, client, out).await? } else { Exit::Success };
     if !matches!(exit, Exit::Success) {
         return Ok(exit);
     }
@@ -164,12 +135,12 @@ async fn follow_migration(
     followed
 }
 
-/// The VM's node; `None` if that is `target`, which must be online.
-async fn source_node(client: &Client, vmid: u32, target: &str) -> Result<Option<String>, Error> {
+/// Whether `target`, which must be online, is not the VM's node.
+async fn is_other_node(client: &Client, vmid: u32, target: &str) -> Result<bool, Error> {
     let query = client.request(api::GetConfigRequest { vmid, ..Default::default() });
     let node = client.guests().get_config(query).await.map_err(client.failure())?.into_inner().node;
     if node == target {
-        return Ok(None);
+        return Ok(false);
     }
     let status = client.quorum().get_status(client.request(GetStatusRequest {})).await;
     let nodes = status.map_err(client.failure())?.into_inner().status.unwrap_or_default().nodes;
@@ -178,7 +149,7 @@ async fn source_node(client: &Client, vmid: u32, target: &str) -> Result<Option<
             format!("--target: '{}' is not an online node; see 'pvecm nodes'", target.escape_debug());
         return Err(Error::Parameters(vec![reason]));
     }
-    Ok(Some(node))
+    Ok(true)
 }
 
 pub(super) async fn template(

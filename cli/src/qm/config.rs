@@ -191,11 +191,6 @@ pub(crate) async fn show(
     let pair = |entry: api::ConfigEntry| (entry.key, entry.value);
     let entries: BTreeMap<String, String> = answer.entries.into_iter().map(pair).collect();
     let lxc: Vec<(String, String)> = answer.lxc.into_iter().map(pair).collect();
-    // Release 0.1.0 returns the guest's own configuration.
-    if !snapshot.is_empty() && !entries.contains_key("snaptime") {
-        let problem = "--snapshot: the guest's node did not return a snapshot; upgrade it, or read the file in /etc/pve";
-        return Err(Error::Parameters(vec![problem.to_owned()]));
-    }
     let mut document: BTreeMap<&str, _> =
         entries.iter().map(|(key, value)| (key.as_str(), json!(value))).collect();
     document.insert("digest", json!(answer.digest));

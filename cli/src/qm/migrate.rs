@@ -9,7 +9,7 @@ use quorate_proto::{
 };
 use serde::Serialize;
 use tokio_stream::StreamExt as _;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use super::follow::{Events, follow};
 use crate::{
@@ -98,7 +98,7 @@ pub(crate) async fn carry_out(
             let Some(queued) = queued else { return Ok(exit) };
             ha::note_comigrated(&queued.comigrated);
         }
-        // The guest's node runs release 0.2.0 or older, or its had is down.
+        // The had of the guest's node is down.
         Err(status) if ha::is_managed(&status) => {
             if has_storage && has_local_disks(vmid, client).await? {
                 let why = format!(
@@ -162,8 +162,6 @@ async fn has_local_disks(vmid: u32, client: &Client) -> Result<bool, Error> {
             let mut objections = response.get_ref().nodes.iter().flat_map(|node| &node.objections);
             Ok(objections.any(|objection| objection.code == "local-disk"))
         }
-        // Release 0.1 has no planner.
-        Err(status) if status.code() == Code::Unimplemented => Ok(false),
         Err(status) => Err(client.failure()(status)),
     }
 }

@@ -86,13 +86,6 @@ pub(super) async fn unlink(args: UnlinkArgs, client: &Client, out: &mut Output<'
             &format!("pending until the next start of VM {vmid}, and then kept as unused: {keys}"),
         );
     }
-    // Later releases delete each of these, or warn.
-    if deleted.is_empty() && response.warnings.is_empty() && own.iter().any(|one| !one.is_cdrom) {
-        remark(
-            "warning",
-            "the VM's node runs release 0.1.0, which has removed the keys but kept the volumes",
-        );
-    }
     out.answer(&json!({ "pending": pending, "deleted_volumes": deleted }), || {
         deleted.iter().map(|volume| format!("Removed volume '{volume}'\n")).collect::<Vec<_>>().concat()
     })?;

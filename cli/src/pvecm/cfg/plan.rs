@@ -6,9 +6,6 @@ use tonic::{Status, Streaming};
 
 use crate::output::printable;
 
-const NO_HOLD: &str =
-    "the serving node runs an older release, which activates another cluster's HA resources and jobs at once";
-
 /// The document of `pvecm cfg restore -o json` and `pvecm cfg import -o json`.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Plan {
@@ -59,10 +56,7 @@ impl Plan {
             plan.changes.extend(page.changes.into_iter().map(Change::from));
             plan.skipped.extend(page.skipped);
             plan.conflicts.extend(page.conflicts.iter().map(|conflict| printable(conflict).into_owned()));
-            if let Some(mut summary) = page.summary {
-                if !summary.supports_hold {
-                    summary.warnings.push(NO_HOLD.to_owned());
-                }
+            if let Some(summary) = page.summary {
                 let (unchanged, only_in_store) = (summary.unchanged, summary.only_in_store);
                 return Ok(Some(Self {
                     id: summary.plan_id,

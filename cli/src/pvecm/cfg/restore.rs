@@ -9,8 +9,7 @@ use std::{
 
 use quorate_daemon::client::deadline;
 use quorate_proto::cluster::v1::{
-    ApplyRestoreRequest, BackupFormat, ListProceduresRequest, RestoreOptions, RestoreResult,
-    procedure_event::Level, procedure_service_client::ProcedureServiceClient,
+    ApplyRestoreRequest, BackupFormat, RestoreOptions, RestoreResult, procedure_event::Level,
     restore_service_client::RestoreServiceClient,
 };
 use tokio::sync::Notify;
@@ -91,7 +90,6 @@ impl Options {
         client: &Client,
         out: &mut Output<'_>,
     ) -> Result<Exit, Error> {
-        let client = &serving_node(client).await?;
         let options = RestoreOptions {
             format: upload.format.into(),
             prefix: self.prefix,
@@ -122,19 +120,6 @@ impl Options {
         crate::pvecm::user::warn_of_restrictions(&client.with_new_deadline()).await;
         Ok(Exit::Success)
     }
-}
-
-/// The node of `--at`, or this node if that one has no clusterd. An upload from a pipe cannot be repeated, so this is probed first.
-async fn serving_node(client: &Client) -> Result<Client, Error> {
-    if client.local().is_none() {
-        return Ok(client.clone());
-    }
-    procedure::on_capable_node(client, async |client| {
-        let request = client.request(ListProceduresRequest { running_only: true });
-        let response = ProcedureServiceClient::new(client.channel()).list_procedures(request).await;
-        response.map(|_| client.clone()).map_err(client.failure())
-    })
-    .await
 }
 
 /// Prompts on another thread, so that the connection to the gateway stays alive.

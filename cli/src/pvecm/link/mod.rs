@@ -21,7 +21,7 @@ use crate::{
     error::Error,
     exit::Exit,
     output::{Output, columns, remark},
-    procedure::{follow_or_cancel, on_capable_node, print_event},
+    procedure::{follow_or_cancel, print_event},
 };
 
 /// Default time for validating a change, which involves every node.
@@ -140,7 +140,7 @@ impl Args {
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let (change, options) = match args.action {
-        Action::List => return on_capable_node(client, async |client| list(client, out).await).await,
+        Action::List => return list(client, out).await,
         Action::Status => return status::run(client, out).await,
         Action::Add { addresses, priority, options } => {
             (Change::Add(Add { addresses: by_node(addresses)?, priority: priority.map(u32::from) }), options)
@@ -152,7 +152,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     };
     let step_timeout = client.timeout().and_then(|timeout| timeout.try_into().ok());
     let request = ChangeLinkRequest { change: Some(change), dry_run: options.dry_run, step_timeout };
-    let changed = on_capable_node(client, async |client| apply(client, request.clone()).await).await?;
+    let changed = apply(client, request).await?;
     out.answer(&changed, || text(&changed))?;
     Ok(Exit::Success)
 }

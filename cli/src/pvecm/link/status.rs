@@ -26,7 +26,7 @@ struct Shown {
     latency_ms: Option<f64>,
     /// With the IP header; `null` as the latency is.
     mtu: Option<u32>,
-    /// `null` while the link is down, and from a node of 0.2.0 or earlier.
+    /// `null` while the link is down.
     cipher: Option<String>,
 }
 

@@ -169,7 +169,7 @@ pub(super) fn print_status(
     for one in &status.nodes {
         let NodeMaintenance { node, enabled, user, since, .. } = one;
         let (phase, change) = (phase_word(one.phase()), if *enabled { "enabled" } else { "disabled" });
-        let who = heading(user, since.as_ref(), "through an older release");
+        let who = heading(user, since.as_ref(), "through the HA manager");
         text += &format!("{node}: {phase} ({change} {who})\n{}", lines(&one.guests));
         nodes.push(json!({
             "node": node, "enabled": enabled, "phase": phase, "user": user,

@@ -24,7 +24,6 @@ use crate::{
     error::Error,
     exit::Exit,
     output::{Output, remark},
-    procedure::on_capable_node,
 };
 
 /// Set up, show or remove the QDevice, an external vote from a QNetd server.
@@ -133,13 +132,12 @@ impl Args {
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    on_capable_node(client, async |client| match &args.action {
+    match &args.action {
         Action::Request { file } => request(file, client, out).await,
         Action::Setup(args) => setup(args, client, out).await,
         Action::Status => status(client, out).await,
         Action::Remove { dry_run } => remove(*dry_run, client, out).await,
-    })
-    .await
+    }
 }
 
 fn service(client: &Client) -> QdeviceServiceClient<DaemonChannel> {
