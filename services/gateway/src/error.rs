@@ -145,10 +145,6 @@ pub enum Error {
     NodeUnknown(NodeName),
     #[error("node '{node}' cannot be reached: {cause}")]
     NodeUnreachable { node: NodeName, cause: String },
-    #[error(
-        "node '{0}' runs a release that cannot validate this call of a web login; upgrade it, or use the command line on a node"
-    )]
-    NodeOutdated(NodeName),
     #[error("{message}")]
     DaemonTimeout { daemon: &'static str, message: String },
 
@@ -295,7 +291,6 @@ impl Error {
             Self::NodeUnreachable { node, .. } => {
                 with(Unavailable, Reason::NodeUnreachable, &[("node", node)])
             }
-            Self::NodeOutdated(node) => with(FailedPrecondition, Reason::NodeOutdated, &[("node", node)]),
             Self::DaemonTimeout { daemon, .. } => {
                 with(DeadlineExceeded, Reason::DaemonTimeout, &[("daemon", daemon)])
             }

@@ -122,21 +122,3 @@ async fn a_restricted_user_is_denied_although_another_node_vouches_for_it() {
     let write = forwarded().map(|_| PutRequest { path: "notes".into(), ..PutRequest::default() });
     assert_eq!(tree.put(write).await.unwrap_err().code(), Code::PermissionDenied);
 }
-
-#[tokio::test]
-async fn a_sessions_write_is_not_forwarded_to_a_node_without_the_allow_list() {
-    let (world, n1, _n2) = pair().await;
-    set_user(&n1, "di", Role::Administrator, PASSWORD).await;
-    let mut page = Page::open(&n1).await;
-    page.log_in(password("di", PASSWORD)).await.unwrap();
-    let other = "n2".parse().unwrap();
-    let mut tree = ConfigServiceClient::new(page.channel.clone().at(&other));
-    let write = || PutRequest { path: "notes".into(), ..PutRequest::default() };
-    tree.put(page.request(write())).await.unwrap();
-
-    world.outdated.lock().unwrap().insert("n2".to_owned());
-
-    assert_eq!(reason(&tree.put(page.request(write())).await.unwrap_err()), "NODE_OUTDATED");
-    tree.list(page.request(ListRequest::default())).await.unwrap();
-    ConfigServiceClient::new(n1.local().at(&other)).put(write()).await.unwrap();
-}

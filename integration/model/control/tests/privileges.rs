@@ -293,7 +293,6 @@ fn is_authorized(path: &str, outcome: &Status) -> bool {
     let reason = status::reason(outcome).map(|info| info.reason).unwrap_or_default();
     let is_login = path.ends_with("/CreateTicket");
     assert!(is_login || outcome.code() != Code::Unauthenticated, "{path}: {outcome:?}");
-    assert_ne!(reason, "NODE_OUTDATED", "{path}: the two nodes disagree");
     // Another user's task is hidden.
     !["PERMISSION_DENIED", "TASK_NOT_FOUND"].contains(&reason.as_str())
 }

@@ -53,8 +53,6 @@ pub(crate) struct World {
     pub(crate) ring: Mutex<BTreeSet<String>>,
     /// Names of nodes that no packet reaches.
     pub(crate) cut_off: Mutex<BTreeSet<String>>,
-    /// Names of nodes that run the first release.
-    pub(crate) outdated: Mutex<BTreeSet<String>>,
     /// Changes with every change of the ring or of the configuration.
     pub(crate) changed: watch::Sender<u64>,
 }
@@ -65,7 +63,6 @@ impl World {
             cluster_store: FakeStore::default(),
             ring: Mutex::default(),
             cut_off: Mutex::default(),
-            outdated: Mutex::default(),
             changed: watch::Sender::new(0),
         })
     }

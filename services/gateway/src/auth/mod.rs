@@ -20,7 +20,6 @@
 //! | `root_password.rs` | the host's root password, with which a node joins |
 //! | `elevation.rs` | single calls of a web session that this password gives the rights of root |
 //! | `accounts.rs`, `factors.rs` | account status and second-factor requirements |
-//! | `compat.rs` | calls that are forwarded to a node of the first release |
 
 pub mod accounts;
 pub mod api_login;
@@ -28,7 +27,6 @@ pub mod authenticator;
 mod busy_callers;
 mod caller;
 pub mod codes;
-pub mod compat;
 pub mod console_tickets;
 mod digest_file;
 pub mod elevation;

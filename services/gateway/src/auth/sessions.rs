@@ -116,37 +116,26 @@ struct Cache {
 
 /// The files that authenticate a call, as of one version of the config store.
 struct Snapshot {
-    stamp: Stamp,
+    /// The value of [`DIGESTS_HEADER`] for [`PATHS`], which changes whenever one of the files does.
+    digests: String,
     record: Bytes,
     sources: Sources,
     accounts: Arc<Accounts>,
-}
-
-/// Changes whenever one of the files does.
-#[derive(PartialEq, Eq)]
-enum Stamp {
-    /// The value of [`DIGESTS_HEADER`] for [`PATHS`].
-    Digests(String),
-    /// With a configd of release 0.2.0: epoch, version, committed version and checksum of the store. Reads show a write only
-    /// from its commit on, which changes none of the other three.
-    Store(u64, u64, u64, String),
 }
 
 /// The session record and the account files.
 static PATHS: LazyLock<AsciiMetadataValue> =
     LazyLock::new(|| format!("{SESSIONS},{}", FILES.join(",")).parse().expect("ASCII paths"));
 
-impl Stamp {
-    fn of(record: &Bytes, sources: &Sources) -> Self {
-        let mut digests = String::new();
-        for content in std::iter::once(record).chain(sources) {
-            if !content.is_empty() {
-                HEXLOWER.encode_append(digest(&SHA256, content).as_ref(), &mut digests);
-            }
-            digests.push(',');
+fn digests_of(record: &Bytes, sources: &Sources) -> String {
+    let mut digests = String::new();
+    for content in std::iter::once(record).chain(sources) {
+        if !content.is_empty() {
+            HEXLOWER.encode_append(digest(&SHA256, content).as_ref(), &mut digests);
         }
-        Self::Digests(digests)
+        digests.push(',');
     }
+    digests
 }
 
 /// The content of a file; empty if it is missing.
@@ -181,40 +170,35 @@ impl Sessions {
             cache.confirmed.filter(|confirmed| confirmed.elapsed() < DIGEST_FILE_TRUST)?;
             cache.snapshot.clone()?
         };
-        let Stamp::Digests(digests) = &snapshot.stamp else { return None };
-        let lines = [PATHS.to_str().ok()?, digests.as_str()];
+        let lines = [PATHS.to_str().ok()?, snapshot.digests.as_str()];
         self.digest_file.has(lines).then_some(snapshot)
     }
 
-    async fn stamp(&self) -> Result<Stamp, quorate_client::Error> {
+    async fn current_digests(&self) -> Result<Option<AsciiMetadataValue>, quorate_client::Error> {
         let mut request = deadline(GetStatusRequest {}, DEADLINE);
         request.metadata_mut().insert(DIGESTS_HEADER, PATHS.clone());
         let response = self.store.status_response(request).await?;
-        if let Some(digests) = response.metadata().get(DIGESTS_HEADER).and_then(|text| text.to_str().ok()) {
-            return Ok(Stamp::Digests(digests.to_owned()));
-        }
-        let status = response.into_inner();
-        Ok(Stamp::Store(status.epoch, status.version, status.durable_version, status.checksum))
+        Ok(response.metadata().get(DIGESTS_HEADER).cloned())
     }
 
-    /// The files are read again only if their stamp has changed, and parsed only if they have.
+    /// The files are read again only if their digests have changed, and parsed only if they have.
     async fn refresh(&self) -> Result<Arc<Snapshot>, Error> {
         let began = Instant::now();
-        let mut stamp = self.stamp().await?;
+        let current = self.current_digests().await?;
         let known = self.cache().snapshot.clone();
-        if let Some(known) = known.as_ref().filter(|known| known.stamp == stamp) {
+        if let Some(known) =
+            known.as_ref().filter(|known| current.as_ref().is_some_and(|it| *it == known.digests))
+        {
             self.cache().confirmed = Some(began);
             return Ok(known.clone());
         }
         let (record, files) = tokio::try_join!(self.store.get(SESSIONS), self.files())?;
         let (record, sources) = (content(record), files.map(content));
-        if matches!(stamp, Stamp::Digests(_)) {
-            // A file may have changed since the query, and may change back.
-            stamp = Stamp::of(&record, &sources);
-        }
+        // A file may have changed since the query, and may change back.
+        let digests = digests_of(&record, &sources);
         let same = known.filter(|known| known.sources == sources).map(|known| known.accounts.clone());
         let accounts = same.unwrap_or_else(|| Arc::new(Accounts::parse(&sources)));
-        let snapshot = Arc::new(Snapshot { stamp, record, sources, accounts });
+        let snapshot = Arc::new(Snapshot { digests, record, sources, accounts });
         let mut cache = self.cache();
         (cache.snapshot, cache.confirmed) = (Some(snapshot.clone()), Some(began));
         Ok(snapshot)

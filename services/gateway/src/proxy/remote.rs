@@ -11,16 +11,16 @@ use std::{
 
 use http::{HeaderMap, HeaderValue, Request, Response};
 use parking_lot::Mutex;
-use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER, status};
+use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER};
 use quorate_formats::access::Privileges;
 use quorate_pki::{nodes, peer, validity};
-use quorate_types::{NodeName, Reason};
+use quorate_types::NodeName;
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
 
 use super::local;
 use crate::{
-    auth::{Caller, compat, elevation::Elevated, members::Members},
+    auth::{Caller, elevation::Elevated, members::Members},
     authz::Rule,
     error::Error,
     node::LocalNode,
@@ -90,8 +90,7 @@ pub(crate) fn is_elevated(headers: &HeaderMap) -> bool {
     behalf.is_some_and(|(role, _)| role == ELEVATED)
 }
 
-/// A node of release 0.1 treats every role but `administrator` as an auditor. This gateway has already checked the call, and
-/// filters the response.
+/// The value of [`BEHALF_HEADER`] for a user.
 fn behalf(caller: &Caller, is_elevated: bool) -> Option<HeaderValue> {
     let Caller::User { name, permissions, .. } = caller else { return None };
     let role = match (permissions.is_capped(), permissions.everywhere() == Privileges::ALL) {
@@ -101,16 +100,6 @@ fn behalf(caller: &Caller, is_elevated: bool) -> Option<HeaderValue> {
         (false, false) => "user",
     };
     HeaderValue::from_str(&format!("{role} {name}")).ok()
-}
-
-/// Whether the other gateway rejected the kind of credentials. This one accepted them, so the other has older rules.
-/// The text is that of release 0.1; a service's own rejections have others.
-fn is_rejected_by_rule(response: &Response<Body>) -> bool {
-    let reason = Status::from_header_map(response.headers()).and_then(|rejection| status::reason(&rejection));
-    reason.is_some_and(|info| {
-        info.reason == Reason::PermissionDenied.as_str()
-            && info.metadata.get("needed").is_some_and(|needed| needed.starts_with("the node's own socket"))
-    })
 }
 
 impl Peers {
@@ -166,21 +155,14 @@ impl Peers {
             headers.insert(BEHALF_HEADER, behalf);
         }
         let channel = self.channel(node).await?;
-        if compat::needs_allow_list(caller, request.uri().path()) {
-            compat::check_target(node, channel.clone()).await.inspect_err(|_| self.evict(node))?;
-        }
-        let response = channel.oneshot(request).await.map_err(|error| {
+        channel.oneshot(request).await.map_err(|error| {
             self.evict(node);
             let cause = Status::from_error(error);
             match cause.code() {
                 Code::DeadlineExceeded => Error::Upstream(cause),
                 _ => unreachable(node, cause.message()),
             }
-        })?;
-        if matches!(caller, Caller::User { .. }) && is_rejected_by_rule(&response) {
-            return Err(Error::NodeOutdated(node.clone()));
-        }
-        Ok(response)
+        })
     }
 
     async fn channel(&self, node: &NodeName) -> Result<DaemonChannel, Error> {
@@ -220,6 +202,7 @@ fn unreachable(node: &NodeName, cause: &str) -> Error {
 mod tests {
     use http::HeaderName;
     use quorate_formats::access::Permissions;
+    use quorate_types::Reason;
 
     use super::*;
 
@@ -248,16 +231,6 @@ mod tests {
             requested_by(&operator, Rule::Read, "no name!").unwrap_err().code(),
             Code::InvalidArgument
         );
-    }
-
-    #[test]
-    fn only_a_rejection_by_a_rule_means_that_the_other_node_is_outdated() {
-        let response = |error: Error| Status::from(error).into_http::<Body>();
-        let caller = user(Permissions::none());
-        assert!(is_rejected_by_rule(&response(Rule::Local.check(&caller, "m").unwrap_err())));
-        let by_service =
-            Error::PermissionDenied { method: "m".into(), needed: "a login", caller: caller.describe() };
-        assert!(!is_rejected_by_rule(&response(by_service)));
     }
 
     #[test]

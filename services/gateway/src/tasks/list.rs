@@ -13,7 +13,7 @@ use quorate_proto::{
 };
 use quorate_task::{Record, Store, Upid};
 use quorate_types::NodeName;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{Tasks, is_visible, read, remote};
 use crate::auth::Caller;
@@ -162,9 +162,6 @@ impl Tasks {
                 }
                 let page = match tokio::time::timeout(NODE_TIMEOUT, client.list_tasks(request)).await {
                     Ok(Ok(page)) => Ok(page.into_inner()),
-                    Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                        Err("its release has no tasks; upgrade it".to_owned())
-                    }
                     Ok(Err(status)) => Err(status.message().to_owned()),
                     Err(_) => Err("it does not respond".to_owned()),
                 };

@@ -17,7 +17,7 @@ use quorate_task::{Record, Store};
 use quorate_types::NodeName;
 use tokio::{sync::mpsc, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{Tasks, is_visible, list::Cache, read, remote};
 use crate::{
@@ -190,7 +190,6 @@ async fn follow(mut client: remote::Client, node: NodeName, recent: u32, sender:
         };
         if !std::mem::replace(&mut is_reported, true) {
             let unreachable = match status.code() {
-                Code::Unimplemented => "its release cannot watch tasks; upgrade it".to_owned(),
                 code if status.message().is_empty() => code.to_string(),
                 _ => status.message().to_owned(),
             };

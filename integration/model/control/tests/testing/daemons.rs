@@ -162,10 +162,9 @@ impl Backend for Fake {
             (true, true) => State::Synchronised,
             (true, false) => State::ReadOnly,
         };
-        let local_level = if lock(&self.world.outdated).contains(self.name) { 0 } else { 2 };
         // The epoch tells a node's own store from the cluster's.
         let (epoch, version) = (u64::from(self.has_conf()), self.store().version());
-        config::GetStatusResponse { state: state.into(), local_level, epoch, version, ..Default::default() }
+        config::GetStatusResponse { state: state.into(), epoch, version, ..Default::default() }
     }
 
     fn reload(&self, discard: bool) -> String {

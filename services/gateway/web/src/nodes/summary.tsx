@@ -134,7 +134,7 @@ export function NodeSummary({ node }: NodeProps) {
           {usage ? (
             <Usage usage={usage} />
           ) : (
-            <Empty title="The node does not report its usage">Its guestd is down, or of an earlier release.</Empty>
+            <Empty title="The node does not report its usage">Its guestd is down.</Empty>
           )}
         </Card>
         <Card title="System">

@@ -21,15 +21,7 @@ test("any segment survives printing and parsing", () => {
   }
 });
 
-test("the URLs of release 0.1 still lead somewhere", () => {
-  assert.deepEqual(parseRoute("#/tree/ha/groups.cfg"), {
-    kind: "cluster",
-    ids: [],
-    tab: "files",
-    rest: ["ha", "groups.cfg"],
-  });
-  assert.equal(parseRoute("#/machines").tab, "guests");
-  assert.deepEqual(parseRoute("#/machines/100").ids, ["100"]);
+test("an empty URL names the cluster", () => {
   assert.equal(parseRoute("").kind, "cluster");
 });
 

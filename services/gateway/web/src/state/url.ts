@@ -13,17 +13,6 @@ export interface Route {
   rest: string[];
 }
 
-/** The cluster's tabs for the URLs of release 0.1. */
-const LEGACY = new Map([
-  ["", ""],
-  ["machines", "guests"],
-  ["moves", "tasks"],
-  ["tree", "files"],
-  ["log", "log"],
-  ["access", "access"],
-  ["health", "health"],
-]);
-
 function decode(segment: string): string {
   try {
     return decodeURIComponent(segment);
@@ -34,10 +23,7 @@ function decode(segment: string): string {
 
 /** Parses a URL's fragment. */
 export function parseRoute(hash: string): Route {
-  const [first = "", ...segments] = hash.replace(/^#/, "").split("/").filter(Boolean).map(decode);
-  const legacy = LEGACY.get(first);
-  if (first === "machines" && segments[0]) return { kind: "guest", ids: [segments[0]], tab: "", rest: [] };
-  if (legacy !== undefined) return { kind: "cluster", ids: [], tab: legacy, rest: segments };
+  const [first = "cluster", ...segments] = hash.replace(/^#/, "").split("/").filter(Boolean).map(decode);
   const kind = Object.hasOwn(IDS, first) ? (first as Route["kind"]) : "unknown";
   const ids = segments.splice(0, IDS[kind]);
   return { kind: ids.length < IDS[kind] ? "unknown" : kind, ids, tab: segments[0] ?? "", rest: segments.slice(1) };

@@ -26,7 +26,7 @@ import {
   type Vm,
   vmConfig,
 } from "./plan.js";
-import { runsSetup, type Setup, setUpFromHere } from "./setup.js";
+import { addToHa, type Setup } from "./setup.js";
 
 /** Texts for the failures of a creation. */
 export const CREATE_ERRORS: ErrorTexts = {
@@ -91,24 +91,19 @@ export function arrival(vmid: number): Promise<void> {
 interface Creation {
   vmid: number;
   type: "vm" | "ct";
-  /** The node that serves the call, if it is known. */
-  node: string | undefined;
-  call: (setup: Setup | undefined, options: CallOptions) => Promise<unknown> | AsyncIterable<unknown>;
+  call: (setup: Setup, options: CallOptions) => Promise<unknown> | AsyncIterable<unknown>;
 }
 
 /** Creates a guest and returns its VMID. Once it exists, a failure of its setup does not fail the form. */
-async function create({ vmid, type, node, call }: Creation, values: Common, steps: Partial<Setup>): Promise<number> {
+async function create({ vmid, type, call }: Creation, values: Common, steps: Partial<Setup>): Promise<number> {
   const start = values.start && mayOnNew(values, "VM.PowerMgmt");
   const setup = { entries: [], minDiskMib: {}, ...steps, ha: values.ha && mayUseHa(), start };
   // A VM is replicated only from its next start, so its job must exist before the first one.
   const target = setup.ha ? values.replica : "";
   const first = target ? { ...setup, ha: false, start: false } : setup;
-  const isOnNode = node !== undefined && (await runsSetup(node));
   let problem = "";
   try {
-    await runTask(`Create ${type === "vm" ? "VM" : "container"} ${vmid}`, (options) =>
-      call(isOnNode ? first : undefined, options),
-    );
+    await runTask(`Create ${type === "vm" ? "VM" : "container"} ${vmid}`, (options) => call(first, options));
   } catch (error) {
     if (reasonOf(error) !== "SETUP_FAILED") throw error;
     problem = errorText(error);
@@ -116,10 +111,9 @@ async function create({ vmid, type, node, call }: Creation, values: Common, step
   await Promise.all([arrival(vmid), refreshPermissions()]);
   const created = `${type === "vm" ? "VM" : "Container"} ${vmid} was created`;
   try {
-    if (!isOnNode) await setUpFromHere(type, vmid, first);
     if (target && !problem) {
       await addJob({ vmid }, syncJob(target, values.asyncState));
-      await setUpFromHere(type, vmid, { ...setup, entries: [], minDiskMib: {} });
+      await addToHa(type, vmid, start);
     }
   } catch (error) {
     problem = `${created} and is stopped, but its setup failed. ${errorText(error)}`;
@@ -137,7 +131,7 @@ export async function createVm(values: Vm, inherited?: Config): Promise<number> 
     const call: Creation["call"] = (setup, options) =>
       client(GuestService, node).create({ vmid, pool, entries, setup }, options);
     const minDiskMib = source === "cloud" ? { [diskOf(values)]: BigInt(Math.ceil(Number(values.size) * 1024)) } : {};
-    return create({ vmid, type: "vm", node, call }, values, { minDiskMib });
+    return create({ vmid, type: "vm", call }, values, { minDiskMib });
   }
   const template = Number(values.template);
   const home = findGuest(template)?.node;
@@ -156,7 +150,7 @@ export async function createVm(values: Vm, inherited?: Config): Promise<number> 
     ...optionsOf(values),
     ...(inherited && cloudInitOf(values, inherited.get("ipconfig0"))),
   });
-  return create({ vmid, type: "vm", node: home, call }, values, { entries });
+  return create({ vmid, type: "vm", call }, values, { entries });
 }
 
 /** Creates a container and returns its VMID. */
@@ -172,5 +166,5 @@ export async function createContainer(values: typeof CONTAINER): Promise<number>
     credentials: { password: values.password, sshPublicKeys: values.keys.trim() },
   };
   const call: Creation["call"] = (setup, options) => client(GuestService, node).create({ ...request, setup }, options);
-  return create({ vmid, type: "ct", node, call }, values, {});
+  return create({ vmid, type: "ct", call }, values, {});
 }
