@@ -252,31 +252,11 @@ async fn lock_and_check(
     match inspection {
         Ok(inspection) => {
             obstacles.extend(inspection.obstacles);
-            if !inspection.supports_replicas && volumes.iter().any(|volume| volume.provided) {
-                let target = &request.target;
-                obstacles.push(format!("node '{target}' cannot take replicated volumes; upgrade it first"));
-            }
             let (theirs, ours) = (inspection.software_version, env!("CARGO_PKG_VERSION"));
-            let is_first_release = version::is_earlier_release(&theirs, "0.2");
             is_temporary |= version::is_earlier_release(&theirs, ours);
             if record.online && version::is_earlier_release(&theirs, ours) {
                 obstacles.push(format!(
                     "node '{}' has Quorate {theirs}, but the guest runs under {ours}; upgrade it first",
-                    request.target
-                ));
-            } else if is_first_release
-                && volumes.iter().any(|volume| cloud_init::is_volume(&volume.volume_id))
-            {
-                obstacles.push(format!(
-                    "node '{}' has Quorate {theirs}, which cannot take a cloud-init drive; upgrade it first",
-                    request.target
-                ));
-            } else if is_first_release
-                && is_container(&facts)
-                && let Some(key) = migration_core::container::key_unknown_to_first_release(&config)
-            {
-                obstacles.push(format!(
-                    "node '{}' has Quorate {theirs}, which cannot start a container with this {key}; upgrade it first",
                     request.target
                 ));
             }

@@ -118,9 +118,7 @@ impl Node {
         if self.process(quorate_node::NAME).is_none() {
             self.spawn()?;
         }
-        // Release 0.1 has no clusterd.
-        let exists = |daemon: &&str| *daemon != "clusterd" || self.bin_dir.join(daemon).exists();
-        for daemon in quorate_node::DAEMONS.into_iter().filter(exists) {
+        for daemon in quorate_node::DAEMONS {
             let socket = self.root.socket(daemon);
             let answers = || async { UnixStream::connect(&socket).await.is_ok() };
             wait_until(daemon, START, answers).await.map_err(|_| self.no_answer(daemon))?;

@@ -108,16 +108,8 @@ impl Acme {
         quorate_task::log(format!("node '{holder}' holds the floating address, and runs the order"));
         let request = Request::new(api::OrderAcmeCertificateRequest { forwarded: true, ..request });
         let mut client = AcmeServiceClient::new(self.node.peer(&holder).await?);
-        match client
-            .order_acme_certificate(quorate_task::on_behalf(request))
-            .await
-            .context(format!("node '{holder}'"))
-        {
-            Err(error) if error.code() == Code::Unimplemented || error.is(Reason::UnknownMethod) => {
-                Err(error.outcome("upgrade that node"))
-            }
-            result => result.map(drop),
-        }
+        let ordered = client.order_acme_certificate(quorate_task::on_behalf(request)).await;
+        ordered.context(format!("node '{holder}'")).map(drop)
     }
 }
 

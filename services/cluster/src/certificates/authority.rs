@@ -5,7 +5,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::join_all;
 use quorate_client::Transaction;
 use quorate_pki::{
     ca::{self, CertificateFacts, ClusterCa},
@@ -13,24 +12,19 @@ use quorate_pki::{
     tls,
     token::TOKEN_DIRECTORY,
 };
-use quorate_proto::cluster::v1::{
-    ListCertificatesRequest, certificate_service_client::CertificateServiceClient,
-};
 use quorate_types::Reason;
 use rustls_pki_types::CertificateDer;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use crate::{
-    LocalNode,
-    checks::NOTHING_CHANGED,
-    corosync,
+    LocalNode, corosync,
     error::{Error, Result},
     lifecycle::online,
     read_cache,
 };
 
-/// Time for the other nodes to report their release, and to switch to a new CA.
+/// Time for the other nodes to switch to a new CA.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const REPLACE: &str = "delete pve-root-ca.pem and priv/pve-root-ca.key, and run 'pvecm updatecerts --force'; \
                                   clients must then trust the new CA";
@@ -141,9 +135,6 @@ pub(crate) async fn recover(node: &LocalNode, force: bool) -> Result<bool> {
         return Ok(false);
     }
     let conf = corosync::read(node, "cannot create a CA").await?.conf;
-    let others = conf.nodes.iter().filter(|other| other.name != node.name);
-    let checks: Vec<_> = others.map(|other| check_release(node, other.name.as_str())).collect();
-    join_all(checks).await.into_iter().collect::<Result<()>>()?;
     let ca = ClusterCa::successor(&conf.totem.cluster_name, &trusted, SystemTime::now())?;
     node.store.ensure_dir("priv").await?;
     // Join tokens pin the old CA.
@@ -165,26 +156,6 @@ pub(crate) async fn recover(node: &LocalNode, force: bool) -> Result<bool> {
         }
     }
     Ok(true)
-}
-
-/// A node of release 0.2 or older would keep the old CA, and lose its connections to the others.
-async fn check_release(node: &LocalNode, name: &str) -> Result<()> {
-    let call = async {
-        let mut client = CertificateServiceClient::new(node.peer(name).await.ok()?);
-        client.list_certificates(ListCertificatesRequest {}).await.err()
-    };
-    if timeout(PEER_TIMEOUT, call)
-        .await
-        .ok()
-        .flatten()
-        .is_some_and(|status| status.code() == Code::Unimplemented)
-    {
-        let message = format!(
-            "node '{name}' runs a release that cannot switch to a new CA; upgrade it first; {NOTHING_CHANGED}"
-        );
-        return Err(Error::new(Code::FailedPrecondition, Reason::NodeOutdated, message).with("node", name));
-    }
-    Ok(())
 }
 
 /// Waits briefly for the online nodes, and returns all nodes that have no certificate of the current CA.

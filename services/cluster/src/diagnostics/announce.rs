@@ -67,7 +67,7 @@ impl Announcement {
 
 /// For the nodes of the ring that `own` does not watch, a value that stays the same while their last response holds.
 pub(super) fn stamps<'a>(ring: &[&'a str], own: &str, counters: &Counters) -> BTreeMap<&'a str, u64> {
-    // A node of an earlier release watches nobody, so all nodes must take part.
+    // A node that has not announced anything watches nobody, so all nodes must take part.
     let faults: Option<Vec<_>> = ring.iter().map(|name| counters.of_key(name, PEERS)).collect();
     let Some((faults, own)) = faults.map(digest_of).zip(ring.iter().position(|name| *name == own)) else {
         return BTreeMap::new();
@@ -95,8 +95,7 @@ pub(super) fn of_facts(facts: &NodeFacts) -> u64 {
     let answer = Ok(NodeResponse { facts: facts.clone(), clock: None });
     let report =
         NodeReport { name: facts.name.clone(), id: None, addresses: Vec::new(), is_absent: false, answer };
-    let grades: Vec<_> =
-        evaluate(&[report], SystemTime::now()).iter().map(|found| (key(found), found.severity)).collect();
+    let grades: Vec<_> = evaluate(&[report]).iter().map(|found| (key(found), found.severity)).collect();
     let mut stable = NodeFacts {
         received: None,
         answered: None,

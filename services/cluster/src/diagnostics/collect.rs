@@ -9,10 +9,7 @@ use corosync_conf::{ClusterConf, Node};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quorate_client::Counters;
-use quorate_daemon::{
-    client::{DaemonChannel, deadline},
-    findings::checked,
-};
+use quorate_daemon::client::{DaemonChannel, deadline};
 use quorate_pki::validity;
 use quorate_proto::{
     gateway::v1::{ExamineNodeRequest, NodeFacts, diagnostics_service_client::DiagnosticsServiceClient},
@@ -24,9 +21,7 @@ use super::{
     announce,
     check::{Depth, digest_of},
     evaluate::{Clock, NodeFailure, NodeReport, NodeResponse},
-    facts::{Collector, FIREWALL},
-    policies::firewall_status,
-    store, strays,
+    facts::Collector,
 };
 use crate::{LocalNode, corosync::COROSYNC_CONF, error::Error, read_cache};
 
@@ -39,8 +34,6 @@ const REUSE_LIMIT: Duration = Duration::from_secs(3);
 const RING_POLL: Duration = Duration::from_millis(200);
 /// A connection is replaced after this time, since only a handshake reveals a bad certificate.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(300);
-/// An earlier release runs all its checks for each query, so the other nodes together query it only this often.
-const LEGACY_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The connections to the other nodes, by name.
 #[derive(Default)]
@@ -50,14 +43,10 @@ pub(super) struct Peers(Mutex<BTreeMap<String, Peer>>);
 struct Peer {
     channel: DaemonChannel,
     connected: Instant,
-    /// Digest of the ring's ID and members, and of the version of corosync.conf at that time.
-    cluster: u64,
-    /// Digest of the node's ID, addresses and absence at that time.
+    /// Digest of the node's ID, addresses and absence at the time of the connection.
     endpoint: u64,
     /// The time that the last response took, including any reconnection.
     latency: Duration,
-    /// The response of a node that has no monitor.
-    legacy: Option<NodeResponse>,
     /// The last response, with the [stamp](announce::stamps) from before its query.
     last: Option<(u64, NodeResponse)>,
 }
@@ -109,15 +98,7 @@ impl Peers {
         let cluster = digest_of((&absent, votes.ring, conf.totem.config_version));
         self.0.lock().retain(|name, peer| {
             let endpoint = conf.node_named(name).map(|it| endpoint_of(it, is_absent(&votes, it)));
-            let age_max = if peer.legacy.is_some() {
-                LEGACY_INTERVAL * conf.nodes.len() as u32
-            } else {
-                CONNECTION_AGE_MAX
-            };
-            request.cached
-                && endpoint == Some(peer.endpoint)
-                && (peer.legacy.is_none() || peer.cluster == cluster)
-                && peer.connected.elapsed() < age_max
+            request.cached && endpoint == Some(peer.endpoint) && peer.connected.elapsed() < CONNECTION_AGE_MAX
         });
         let mut reports = Vec::new();
         let members: Vec<(&Node, bool)> = conf.nodes.iter().zip(absent).collect();
@@ -135,7 +116,7 @@ impl Peers {
                     id: Some(member.id.get()),
                     addresses: member.addresses.values().cloned().collect(),
                     is_absent,
-                    answer: self.answer(node, member, request, (cluster, endpoint, stamp)).await,
+                    answer: self.answer(node, member, request, (endpoint, stamp)).await,
                 }
             });
         }
@@ -148,7 +129,7 @@ impl Peers {
         node: &LocalNode,
         member: &Node,
         request: &ExamineNodeRequest,
-        (cluster, endpoint, stamp): (u64, u64, Option<u64>),
+        (endpoint, stamp): (u64, Option<u64>),
     ) -> Result<NodeResponse, NodeFailure> {
         let (name, started) = (member.name.as_str(), Instant::now());
         let stamped = |response: &NodeResponse| {
@@ -157,15 +138,13 @@ impl Peers {
         let kept = self.0.lock().get(name).filter(|_| request.cached).cloned();
         if let Some(peer) = kept {
             let current = peer.last.filter(|(last, _)| Some(*last) == stamp).map(|(_, response)| response);
-            if let Some(response) = peer.legacy.or(current) {
+            if let Some(response) = current {
                 return Ok(response);
             }
             // On any failure, a new connection determines the cause.
-            let reused =
-                tokio::time::timeout(reuse_limit(peer.latency), query(name, peer.channel, request)).await;
-            // The channel redials by itself, and may then reach another node or an earlier release.
+            let reused = tokio::time::timeout(reuse_limit(peer.latency), query(peer.channel, request)).await;
+            // The channel redials by itself, and may then reach another node.
             if let Ok(Ok(response)) = reused
-                && response.facts.monitored
                 && response.facts.name == name
             {
                 self.0.lock().entry(name.to_owned()).and_modify(|peer| {
@@ -183,14 +162,13 @@ impl Peers {
                 return Err(NodeFailure::Unreachable(cause));
             }
         };
-        let response = match query(name, channel.clone(), request).await {
+        let response = match query(channel.clone(), request).await {
             Err(NodeFailure::Unreachable(cause)) => return Err(diagnose(node, member, cause).await),
             response => response?,
         };
         if request.corosync_conf.is_empty() {
-            let legacy = (!response.facts.monitored).then(|| response.clone());
             let (last, latency) = (stamped(&response), started.elapsed());
-            let peer = Peer { channel, connected: Instant::now(), cluster, endpoint, latency, legacy, last };
+            let peer = Peer { channel, connected: Instant::now(), endpoint, latency, last };
             self.0.lock().insert(name.to_owned(), peer);
         }
         Ok(response)
@@ -245,12 +223,8 @@ async fn diagnose(node: &LocalNode, member: &Node, cause: String) -> NodeFailure
     fault.map_or(NodeFailure::Unreachable(cause), NodeFailure::Validity)
 }
 
-async fn query(
-    name: &str,
-    channel: DaemonChannel,
-    request: &ExamineNodeRequest,
-) -> Result<NodeResponse, NodeFailure> {
-    let mut client = DiagnosticsServiceClient::new(channel.clone());
+async fn query(channel: DaemonChannel, request: &ExamineNodeRequest) -> Result<NodeResponse, NodeFailure> {
+    let mut client = DiagnosticsServiceClient::new(channel);
     let sent = SystemTime::now();
     let response = client.examine_node(deadline(request.clone(), LIMIT)).await;
     let response =
@@ -258,26 +232,9 @@ async fn query(
             Some(crate::NAME) => NodeFailure::ClusterdDown(error.to_string()),
             _ => NodeFailure::Unreachable(error.to_string()),
         })?;
-    let mut facts = response.into_inner().facts.unwrap_or_default();
+    let facts = response.into_inner().facts.unwrap_or_default();
     let clock = clock(&facts, sent, SystemTime::now());
-    if !facts.monitored {
-        complete(name, channel, &mut facts).await;
-    }
     Ok(NodeResponse { facts, clock })
-}
-
-/// Fetches what an earlier release does not include in its facts.
-async fn complete(name: &str, channel: DaemonChannel, facts: &mut NodeFacts) {
-    let (firewall, strays, conflicts) = tokio::join!(
-        firewall_status(channel.clone()),
-        strays::findings(channel.clone()),
-        store::conflicts(name, channel)
-    );
-    facts.findings = [checked(name, "guestd", strays), checked(name, store::CONFLICTS, conflicts)].concat();
-    match firewall {
-        Ok(status) => facts.firewall = Some(status),
-        Err(error) => facts.findings.extend(checked(name, FIREWALL, Err(error))),
-    }
 }
 
 /// The remote clock's offset, computed as in NTP; `None` if the response has no timestamps.

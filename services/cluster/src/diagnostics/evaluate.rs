@@ -1,9 +1,6 @@
 //! Derives findings from the collected facts. No I/O.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use quorate_daemon::findings::{error, info, warning};
 use quorate_pki::validity::ValidityFault;
@@ -31,10 +28,6 @@ const LATENCY_SLOW: Duration = Duration::from_millis(130);
 pub(super) const SYNC_MAX: Duration = Duration::from_millis(100);
 /// Recommended free space in bytes: four times what a join needs.
 const FREE_MIN: u64 = 256 << 20;
-/// Renewal starts 30 days before expiry, so less validity than this means that it failed.
-const CERTIFICATE_LEFT: Duration = Duration::from_secs(14 * 24 * 3600);
-/// The CA is not renewed automatically, so its expiry is reported this early.
-const AUTHORITY_LEFT: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// The result of examining one node.
 #[derive(Debug, Clone)]
@@ -81,14 +74,14 @@ pub(super) struct Clock {
 }
 
 /// The findings of each node, followed by the differences between nodes.
-pub(super) fn evaluate(reports: &[NodeReport], now: SystemTime) -> Vec<Finding> {
+pub(super) fn evaluate(reports: &[NodeReport]) -> Vec<Finding> {
     let mut found = Vec::new();
     let heard: Vec<&NodeFacts> =
         reports.iter().filter_map(|node| Some(&node.answer.as_ref().ok()?.facts)).collect();
     let lost = lost_nodes(reports, &heard);
     for node in reports {
         match &node.answer {
-            Ok(answer) => of_node(node, answer, now, &lost, &mut found),
+            Ok(answer) => of_node(node, answer, &lost, &mut found),
             Err(NodeFailure::Unreachable(why)) if node.id.is_some_and(|id| lost.contains(&id)) => {
                 found.push(finding(
                     Reason::NodeUnreachable,
@@ -196,13 +189,7 @@ fn not_serving(node: &str, daemon: &str, reason: String) -> Finding {
     error(Reason::DaemonNotServing, node, &format!("daemon:{daemon}"), reason, &remedy)
 }
 
-fn of_node(
-    node: &NodeReport,
-    answer: &NodeResponse,
-    now: SystemTime,
-    lost: &[u32],
-    found: &mut Vec<Finding>,
-) {
+fn of_node(node: &NodeReport, answer: &NodeResponse, lost: &[u32], found: &mut Vec<Finding>) {
     let facts = &answer.facts;
     for daemon in facts.daemons.iter().filter(|daemon| !daemon.serving) {
         // membershipd and quorumd have nothing to serve on a standalone node.
@@ -268,26 +255,16 @@ fn of_node(
             "give the copy that is right the highest config_version; it then replaces all others",
         );
     }
-    of_host(facts, now, &mut add);
+    of_host(facts, &mut add);
     let mut add = |check: &str, id: Reason, object: &str, reason: String, way_out: &str| {
         found.push(from_check(check, error(id, &node.name, object, reason, way_out)));
     };
-    // On a node with a monitor, guestd reports them.
-    for storage in facts.offline_storages.iter().filter(|_| !facts.monitored) {
-        add(
-            "guestd",
-            Reason::StorageOffline,
-            &format!("storage:{}", storage.name),
-            format!("storage '{}': {}", storage.name, storage.problem),
-            "bring it back; if this node does not need it, set 'nodes' or 'disable' with 'pvesm set'",
-        );
-    }
     of_links(facts, lost, &mut add);
     let connected = facts.links.iter().filter(|link| link.connected && !lost.contains(&link.node_id));
     found.extend(connected.filter_map(|link| of_latency(&node.name, link)));
 }
 
-/// Earlier releases report only the average, which includes the scheduling delays of a busy host.
+/// Until a link has a recent minimum, its average counts, which includes the scheduling delays of a busy host.
 fn of_latency(node: &str, link: &LinkFacts) -> Option<Finding> {
     let latency = Duration::try_from(link.latency_recent_min.or(link.latency)?).ok()?;
     if latency < LATENCY_NOTE {
@@ -311,7 +288,7 @@ fn of_latency(node: &str, link: &LinkFacts) -> Option<Finding> {
     Some(from_check(&format!("{LINKS}/{peer}"), found))
 }
 
-fn of_host(facts: &NodeFacts, now: SystemTime, add: &mut impl FnMut(Reason, String, &str)) {
+fn of_host(facts: &NodeFacts, add: &mut impl FnMut(Reason, String, &str)) {
     if let Some(free) = facts.free_bytes.filter(|free| *free < FREE_MIN) {
         let reason = format!(
             "var/lib/quorate has {} MiB free, at least {} MiB are recommended",
@@ -335,33 +312,6 @@ fn of_host(facts: &NodeFacts, now: SystemTime, add: &mut impl FnMut(Reason, Stri
             add(Reason::DiskSlow, reason, "move var/lib/quorate to a faster disk, or reduce the disk's load");
         }
         Some(_) => {}
-    }
-    // A node with a monitor checks its own certificates.
-    if facts.monitored {
-        return;
-    }
-    let ends = [
-        (
-            Reason::CertificateExpires,
-            "its certificate",
-            facts.certificate_ends,
-            CERTIFICATE_LEFT,
-            "clusterd renews it while the node is quorate; see its log",
-        ),
-        (
-            Reason::AuthorityExpires,
-            "the cluster CA",
-            facts.authority_ends,
-            AUTHORITY_LEFT,
-            "plan to replace the cluster CA before then",
-        ),
-    ];
-    for (id, what, end, least, way_out) in ends {
-        let Some(end) = end.and_then(|end| SystemTime::try_from(end).ok()) else { continue };
-        let left = end.duration_since(now).unwrap_or_default();
-        if left < least {
-            add(id, format!("{what} expires in {} days", left.as_secs() / (24 * 3600)), way_out);
-        }
     }
 }
 
@@ -452,12 +402,7 @@ mod tests {
 
     use super::*;
 
-    fn now() -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000)
-    }
-
     fn healthy(name: &str) -> NodeReport {
-        let in_days = |days: u64| Some((now() + Duration::from_secs(days * 24 * 3600)).into());
         let facts = NodeFacts {
             name: name.to_owned(),
             version: "1.0.0".to_owned(),
@@ -469,8 +414,6 @@ mod tests {
             tree_checksum: "cc".to_owned(),
             free_bytes: Some(FREE_MIN),
             sync_time: Duration::from_millis(1).try_into().ok(),
-            certificate_ends: in_days(100),
-            authority_ends: in_days(1000),
             quorate: true,
             ..NodeFacts::default()
         };
@@ -485,7 +428,7 @@ mod tests {
     }
 
     fn ids(reports: &[NodeReport]) -> Vec<String> {
-        evaluate(reports, now()).into_iter().map(|finding| finding.id).collect()
+        evaluate(reports).into_iter().map(|finding| finding.id).collect()
     }
 
     /// The findings after a change of the second of two nodes.
@@ -521,13 +464,10 @@ mod tests {
         assert_eq!(after(|node| node.facts.quorate = false), ["NOT_QUORATE"]);
         assert_eq!(after(|node| node.facts.free_bytes = Some(FREE_MIN - 1)), ["DISK_FULL"]);
         assert_eq!(after(|node| node.facts.sync_time = None), ["DISK_FAILED"]);
-        assert_eq!(after(|node| node.facts.offline_storages = vec![Default::default()]), ["STORAGE_OFFLINE"]);
         assert_eq!(
             after(|node| node.facts.sync_time = Duration::from_secs(1).try_into().ok()),
             ["DISK_SLOW"]
         );
-        assert_eq!(after(|node| node.facts.certificate_ends = Some(now().into())), ["CERTIFICATE_EXPIRES"]);
-        assert_eq!(after(|node| node.facts.authority_ends = Some(now().into())), ["AUTHORITY_EXPIRES"]);
         assert_eq!(after(|node| node.facts.tree_checksum = "dd".into()), ["TREE_DIFFERS"]);
         assert_eq!(after(|node| node.facts.links = vec![link(false, 0, 0)]), ["LINK_DOWN"]);
         assert_eq!(after(|node| node.facts.links = vec![link(true, 2, 1500)]), ["LATENCY_HIGH"]);
@@ -546,7 +486,7 @@ mod tests {
             let link = LinkFacts { node_id: 2, connected: true, latency, ..LinkFacts::default() };
             let mut nodes = [healthy("n1")];
             nodes[0].answer.as_mut().unwrap().facts.links = vec![link];
-            let found = evaluate(&nodes, now());
+            let found = evaluate(&nodes);
             found[0].way_out.contains("'totem.token'") && found[0].way_out.contains("'ha: lease='")
         };
         assert_eq!([130, 131].map(names_settings), [false, true]);
@@ -561,7 +501,7 @@ mod tests {
                 node.answer.as_mut().unwrap().facts.links = vec![link];
             }
             nodes[2].answer = Err(NodeFailure::Unreachable("timeout".to_owned()));
-            let found = evaluate(&nodes, now()).into_iter();
+            let found = evaluate(&nodes).into_iter();
             found.map(|finding| format!("{} {}", finding.id, finding.node)).collect::<Vec<_>>()
         };
         assert_eq!(found([false, false]), ["NODE_UNREACHABLE n3"]);
@@ -591,7 +531,7 @@ mod tests {
         );
         let mut nodes = [healthy("n1"), healthy("n2")];
         nodes[1].answer = Err(NodeFailure::Unreachable("connection refused".to_owned()));
-        let found = evaluate(&nodes, now());
+        let found = evaluate(&nodes);
         assert_eq!((found.len(), found[0].node.as_str()), (1, "n2"));
         assert!(!found[0].way_out.is_empty() && found[0].reason.contains("connection refused"));
         assert!(!found[0].way_out.contains("delnode"), "the cause is unknown");

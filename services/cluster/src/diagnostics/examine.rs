@@ -2,7 +2,7 @@
 
 use std::{
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use futures_util::future::{BoxFuture, join_all};
@@ -94,7 +94,7 @@ impl Examiner {
             self.settings.examine(&node.store, proposed, &counters),
             shared
         );
-        let mut findings = evaluate::evaluate(&reports, SystemTime::now());
+        let mut findings = evaluate::evaluate(&reports);
         if depth == Depth::Periodic {
             self.faults.note(announce::of_faults(&findings));
             self.faults.publish(node, announce::PEERS, &counters).await;

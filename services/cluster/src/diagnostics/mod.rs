@@ -23,7 +23,6 @@
 //! | `rollbacks` | the last rollback of corosync.conf |
 //! | `settings` | ignored and unsupported settings |
 //! | `storages` | storages that are offline |
-//! | `strays` | guests that run on a node without their configuration or lease |
 //! | `store` | a full config store, a held import, undone changes |
 //! | `updates` | a failed or unfinished rolling update |
 
@@ -53,7 +52,6 @@ mod service;
 mod settings;
 mod storages;
 mod store;
-mod strays;
 mod updates;
 
 pub use self::{

@@ -81,7 +81,7 @@ pub(super) async fn status(floating: &Floating) -> Result<GetFloatingAddressResp
 fn describe(member: &QuorumNode, offer: Option<&(Offer, Readiness)>, quorate: bool) -> FloatingAddressNode {
     let (state, reason) = match offer {
         _ if member.state() != quorum_node::State::Member => (State::Ineligible, OFFLINE),
-        None => (State::Ineligible, "its clusterd does not respond, or is from an older release"),
+        None => (State::Ineligible, "its clusterd does not respond"),
         Some((offer, _)) if offer.held_since.is_some() => (State::Holder, &*offer.reason),
         Some(_) if !quorate => (State::Ineligible, "it has no quorum"),
         Some((offer, Readiness::Blocked)) if offer.fitness != Fitness::Unfit => (State::Ineligible, BLOCKED),

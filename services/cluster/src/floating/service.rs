@@ -111,9 +111,6 @@ async fn set(floating: &Floating, caller: &Caller, setting: &FloatingAddress) ->
             Some(checked) => match checked.await {
                 Ok(obstacle) => obstacle,
                 Err(error) if error.is(Reason::FloatingAddressInUse) => return Err(error),
-                Err(error) if error.code() == Code::Unimplemented || error.is(Reason::UnknownMethod) => {
-                    "it runs an older release".to_owned()
-                }
                 Err(error) => format!("it could not be checked: {}", error.message()),
             },
         };

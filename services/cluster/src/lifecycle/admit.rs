@@ -88,7 +88,7 @@ pub async fn admit(
     })
 }
 
-/// A ring with a corosync or 0.1.0 member cannot defer the entry of a distant node, which stalls writes. It reports a longer
+/// A ring with a corosync member cannot defer the entry of a distant node, which stalls writes. It reports a longer
 /// detection time once a new node is configured, and the HA leases must follow before that node starts its ring.
 async fn wait_for_longer_leases(node: &LocalNode, config_version: u64) {
     let resources = node.store.get(HA_RESOURCES).await;

@@ -148,6 +148,18 @@ fn check_token(presented: &PresentedToken, candidate: &Candidate, checks: &mut C
 
 /// Without a common protocol version the replicas could never synchronize.
 fn check_versions(node: &LocalNode, request: &AdmitNodeRequest, checks: &mut Checks) {
+    // These announce the same protocol, but their replicas are below the config store's lowest level.
+    if let software @ ("0.1.0" | "0.2.0") = request.software_version.as_str() {
+        return checks.add(Violation {
+            reason: Reason::NodeOutdated.into(),
+            subject: request.node_name.clone(),
+            description: format!(
+                "the node runs version {software}, with which this cluster cannot synchronize; install the cluster's \
+                 version on the node"
+            ),
+            metadata: Vec::new(),
+        });
+    }
     let described = request.protocol.unwrap_or(ProtocolVersions { oldest: 1, newest: 1 });
     let theirs = Protocols::new(described.oldest, described.newest);
     if theirs.is_some_and(|theirs| node.protocols.common(theirs).is_some()) {

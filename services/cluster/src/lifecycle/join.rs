@@ -284,18 +284,13 @@ async fn request_admission(
     Ok(answer)
 }
 
-/// Runs the member's admission checks. A member without `CheckNode` reports failures on `AdmitNode`.
+/// Runs the member's admission checks.
 async fn check_admission(node: &LocalNode, plan: &Plan, channel: DaemonChannel) -> Result<CheckNodeResponse> {
     let message = CheckNodeRequest { admission: Some(application(node, plan)) };
     let request = authorized(plan, message, node.timeouts.member);
-    match ClusterServiceClient::new(channel).check_node(request).await {
-        Err(error) if error.code() == Code::Unimplemented => Ok(CheckNodeResponse::default()),
-        answer => {
-            let mut answer = answer?.into_inner();
-            answer.warnings.extend(clock::warn_if_behind(answer.clock, SystemTime::now()));
-            Ok(answer)
-        }
-    }
+    let mut answer = ClusterServiceClient::new(channel).check_node(request).await?.into_inner();
+    answer.warnings.extend(clock::warn_if_behind(answer.clock, SystemTime::now()));
+    Ok(answer)
 }
 
 fn application(node: &LocalNode, plan: &Plan) -> AdmitNodeRequest {

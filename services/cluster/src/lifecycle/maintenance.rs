@@ -89,7 +89,7 @@ async fn until_due(node: &LocalNode, ca_files: &mut Watch<Changes>) {
 /// `UpdateCertificates`: reconciles now. `force` reissues even a valid certificate, and replaces a deleted CA.
 ///
 /// # Errors
-/// `NOT_IN_CLUSTER`, `NOT_QUORATE`, `LIFE_CYCLE_BUSY`, `NODE_OUTDATED`; a config store error.
+/// `NOT_IN_CLUSTER`, `NOT_QUORATE`, `LIFE_CYCLE_BUSY`; a config store error.
 pub async fn update(node: &LocalNode, force: bool) -> Result<UpdateCertificatesResponse> {
     let what = "cannot update this node's certificate";
     let before = node.identity.current();

@@ -278,7 +278,7 @@ impl Plan {
     fn hints(&self, key_changed: bool) -> Vec<String> {
         let (name, archive) = (&self.target.name, self.record.archive());
         let effect = if self.present.conf.quorum.device.is_some() {
-            "can get the QDevice's vote if it was the last to write before an override, or runs release 0.2.0; in \
+            "can get the QDevice's vote if it was the last to write before an override; in \
              that case keep it off, or block it on the QNetd server"
         } else {
             "cannot affect the cluster if it starts again"

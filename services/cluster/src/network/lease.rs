@@ -82,14 +82,12 @@ async fn call_peers(node: &LocalNode, peers: Vec<String>, release: bool) -> Vec<
         let call = async {
             Ok::<_, Error>(NetworkServiceClient::new(node.peer(&name).await?).extend_lease(request).await?)
         };
-        let cause = match tokio::time::timeout(if release { TIMEOUT / 4 } else { TIMEOUT * 3 / 2 }, call)
-            .await
-        {
-            Ok(Ok(_)) => return None,
-            Ok(Err(error)) if error.code() == Code::Unimplemented => "it runs an earlier release".to_owned(),
-            Ok(Err(error)) => error.message().to_owned(),
-            Err(_) => "it does not respond".to_owned(),
-        };
+        let cause =
+            match tokio::time::timeout(if release { TIMEOUT / 4 } else { TIMEOUT * 3 / 2 }, call).await {
+                Ok(Ok(_)) => return None,
+                Ok(Err(error)) => error.message().to_owned(),
+                Err(_) => "it does not respond".to_owned(),
+            };
         Some(format!("node '{name}' has not changed its HA lease: {cause}"))
     };
     join_all(peers.into_iter().map(call)).await.into_iter().flatten().collect()

@@ -197,9 +197,6 @@ async fn apply(
     let request = Origin { user: user.to_owned(), is_async: false }.apply(deadline(request, CALL_TIMEOUT));
     match NetworkServiceClient::new(channel(node, name).await?).apply_network(request).await {
         Ok(response) => Ok(response.into_inner()),
-        Err(status) if status.code() == Code::Unimplemented => {
-            Err(not_ready(format!("node '{name}' runs an earlier release; upgrade it, or leave it out")))
-        }
         Err(status) => Err(naming(name, status.into())),
     }
 }

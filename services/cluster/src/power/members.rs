@@ -83,15 +83,9 @@ impl Power {
     pub(super) async fn release(&self, nodes: &[String]) -> Result<Vec<String>> {
         let calls = nodes.iter().map(|node| {
             retry(node, move || async move {
-                match self
-                    .guestd(node)
-                    .await?
-                    .release_guests(deadline(guest::ReleaseGuestsRequest {}, CALL_TIMEOUT))
-                    .await
-                {
-                    Err(status) if status.code() == Code::Unimplemented => Ok(None),
-                    response => Ok(response?.get_ref().was_held.then(|| node.clone())),
-                }
+                let request = deadline(guest::ReleaseGuestsRequest {}, CALL_TIMEOUT);
+                let response = self.guestd(node).await?.release_guests(request).await?;
+                Ok(response.get_ref().was_held.then(|| node.clone()))
             })
         });
         join_all(calls).await.into_iter().filter_map(Result::transpose).collect()
@@ -106,12 +100,6 @@ impl Power {
         let mut client = PowerServiceClient::new(self.node.peer(node).await?);
         let response = client.set_node_power(deadline(request, CALL_TIMEOUT)).await;
         response.map(drop).map_err(|status| match status.code() {
-            Code::Unimplemented => Error::without_reason(
-                Code::FailedPrecondition,
-                format!(
-                    "node '{node}' runs a release without cluster shutdown; upgrade it, or power it off first"
-                ),
-            ),
             Code::FailedPrecondition => status.into(),
             _ => Error::from(status).context(format!("node '{node}'")),
         })

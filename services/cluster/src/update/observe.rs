@@ -181,14 +181,12 @@ impl Updates {
             let mut client = UpdateServiceClient::new(self.node.peer(&member.name).await?);
             Ok(client.get_update_readiness(deadline(GetUpdateReadinessRequest {}, QUERY)).await?.into_inner())
         };
-        response.await.map_err(|error: Error| match error.code() {
-            Code::Unimplemented => {
-                "runs an older release without rolling updates; upgrade it by hand".to_owned()
-            }
-            _ if error.is(Reason::NodeUnreachable) => {
+        response.await.map_err(|error: Error| {
+            if error.is(Reason::NodeUnreachable) {
                 "is a member, but its gateway cannot be reached".to_owned()
+            } else {
+                format!("does not respond: {error}")
             }
-            _ => format!("does not respond: {error}"),
         })
     }
 

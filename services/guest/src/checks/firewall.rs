@@ -108,11 +108,7 @@ async fn query_filterd(guests: &Guests, request: CheckGuestRequest) -> Result<()
     let until = Instant::now() + RETRY_FOR;
     loop {
         match filterd.check_guest(deadline(request.clone(), CALL_TIMEOUT)).await {
-            // During an upgrade, a filterd without this call may not have been restarted yet.
-            Err(status)
-                if matches!(status.code(), Code::Unavailable | Code::Unimplemented)
-                    && Instant::now() < until =>
-            {
+            Err(status) if status.code() == Code::Unavailable && Instant::now() < until => {
                 sleep(RETRY_INTERVAL).await
             }
             response => return response.map(drop),

@@ -1,6 +1,6 @@
 //! `GuestSetup`: the steps that follow a creation or a clone.
 //!
-//! Each is a call to the guest's node, which for a clone may be another one with an older release. The gateway has authorized
+//! Each is a call to the guest's node, which for a clone may be another one. The gateway has authorized
 //! them with the request. They are not cancellable: the guest exists, so its operation is completed.
 
 use std::time::Duration;

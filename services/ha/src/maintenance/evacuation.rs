@@ -221,7 +221,6 @@ impl Run {
         step.await
     }
 
-    /// Unlike `hand_to_ha`, this also works if the guest's node runs release 0.1.
     async fn ask_manager(&self, vmid: u32, node: String) -> Result<Migrated, Failure> {
         let EvacuationOptions { migration_network, bytes_per_second, vmids, .. } = &self.options;
         if !migration_network.is_empty() || bytes_per_second.is_some() {

@@ -29,13 +29,11 @@
 //! | `plan.rs` | the parameters of one migration |
 //! | `qmp.rs` | the QMP commands, responses and events in use |
 //! | `host.rs` | CPU and QEMU compatibility of the target |
-//! | `container.rs` | the settings of a container that release 0.1.0 cannot run |
 //! | `formats.rs` | the format of a volume on another type of storage |
 //! | `bandwidth.rs`, `rate.rs` | the bandwidth limit; the measured transfer rate and the time left |
 //! | `handshake.rs` | the header of a tunnel connection |
 
 pub mod bandwidth;
-pub mod container;
 pub mod formats;
 pub mod handshake;
 pub mod host;

@@ -19,7 +19,6 @@ use tonic::Code;
 
 use crate::{
     LocalNode,
-    checks::NOTHING_CHANGED,
     error::{Error, Result},
 };
 
@@ -60,7 +59,7 @@ impl IssuedToken {
 /// Replaces the request's root password, if it has one, with a token.
 ///
 /// # Errors
-/// INVALID_ARGUMENT without a fingerprint; `FINGERPRINT_MISMATCH`, `NODE_OUTDATED`, or the member's error.
+/// INVALID_ARGUMENT without a fingerprint; `FINGERPRINT_MISMATCH` or the member's error.
 pub(super) async fn exchange(
     node: &LocalNode,
     request: &mut JoinClusterRequest,
@@ -82,13 +81,6 @@ pub(super) async fn exchange(
     let mut member = AccessServiceClient::new(channel.clone());
     request.token = match member.request_join_token(deadline(message, node.timeouts.member)).await {
         Ok(response) => response.into_inner().token,
-        Err(status) if status.code() == Code::Unimplemented => {
-            let message = format!(
-                "{WHAT}: {address} runs a release that accepts no password; use --use_ssh, or a token from \
-                 'pvecm token create'; {NOTHING_CHANGED}"
-            );
-            return Err(Error::new(Code::FailedPrecondition, Reason::NodeOutdated, message));
-        }
         Err(status) => return Err(Error::from(status).context(format!("{WHAT} through {address}"))),
     };
     Ok(request.token.parse().ok().map(|token| IssuedToken { token, member: channel }))

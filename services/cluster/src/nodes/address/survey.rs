@@ -45,14 +45,13 @@ impl Survey {
     /// Queries all members.
     ///
     /// # Errors
-    /// `NODE_REMOVED` if a member with a newer file rejects this node; `NODE_OUTDATED` if one could not take the change.
+    /// `NODE_REMOVED` if a member with a newer file rejects this node.
     pub(super) async fn take(node: &LocalNode, moves: &[Move], what: &str) -> Result<Self> {
         let own = parse(conf::newest(node).await?, stored(&node.store).await)?;
         let own_version = own.conf.totem.config_version;
         let others: Vec<&Node> = own.conf.nodes.iter().filter(|other| other.name != node.name).collect();
         let responses = join_all(others.iter().map(|other| query(node, other, moves))).await;
         let mut survey = Self { copies: Vec::new(), unreachable: BTreeMap::new(), clients: BTreeMap::new() };
-        let mut outdated = Vec::new();
         for (other, response) in others.iter().zip(responses) {
             let name = other.name.to_string();
             match response {
@@ -66,25 +65,11 @@ impl Survey {
                     );
                     return Err(Error::new(Code::FailedPrecondition, Reason::NodeRemoved, message));
                 }
-                Err(error) if error.code() == Code::Unimplemented => outdated.push(name),
                 Err(error) => drop(survey.unreachable.insert(name, error.message().to_owned())),
             }
         }
         survey.copies.push(own);
-        // A quorate node of an older release receives the file through the config store.
-        if !outdated.is_empty() && !survey.has_writable() {
-            let message = format!(
-                "{what}: no upgraded member is quorate, and an older release runs on {}; upgrade it, or edit \
-                 /etc/corosync/corosync.conf on every node; {NOTHING_CHANGED}",
-                outdated.join(", ")
-            );
-            return Err(Error::new(Code::FailedPrecondition, Reason::NodeOutdated, message));
-        }
         Ok(survey)
-    }
-
-    fn has_writable(&self) -> bool {
-        self.copies.iter().any(|copy| copy.writable)
     }
 
     /// The nodes that responded, including this one.

@@ -7,7 +7,7 @@
 //! 3. Under the new name: write corosync.conf to the store, which revokes the old certificate; issue a new one; delete the old
 //!    directory and the marker.
 //!
-//! The other members only see a new corosync.conf, so they may be offline or run an older release.
+//! The other members only see a new corosync.conf, so they may be offline.
 
 mod checks;
 mod files;

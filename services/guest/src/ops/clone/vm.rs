@@ -158,7 +158,7 @@ impl Cloner<'_> {
         }
         // All files of a linked clone are qcow2, so that it can have snapshots.
         let wanted = if is_linked { Some(Format::Qcow2) } else { requested_format(&request.format)? };
-        let format = format_of_copy(self.original, disk, bytes, wanted);
+        let format = format_of_copy(disk, wanted);
         let storage = storage_for(guests, &request.storage, disk.volume.storage()).await?;
         let format = if request.format.is_empty() {
             guests.storages.format_on(&storage, format).await?

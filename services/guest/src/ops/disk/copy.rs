@@ -2,13 +2,7 @@
 
 use std::{ops::ControlFlow, sync::atomic::Ordering};
 
-use guest_core::command_line::firmware::Ovmf;
-use quorate_formats::guest::{
-    VmConfig, VolumeId,
-    references::Disk,
-    state_disk::{EFI, TPM},
-    volume::Format,
-};
+use quorate_formats::guest::{VolumeId, references::Disk, state_disk::TPM, volume::Format};
 use quorate_storage::Source;
 
 use crate::{error::Error, registry::Guests, task::Task};
@@ -22,12 +16,9 @@ pub(crate) fn requested_format(text: &str) -> Result<Option<Format>, Error> {
     Some(text).filter(|text| !text.is_empty()).map(str::parse::<Format>).transpose().map_err(invalid)
 }
 
-/// The format of a disk's copy. swtpm reads only raw files, and release 0.2.0 cannot start a VM whose UEFI store is
-/// qcow2 and larger than its variables.
-pub(crate) fn format_of_copy(config: &VmConfig, disk: &Disk, bytes: u64, wanted: Option<Format>) -> Format {
-    let is_padded = disk.key == EFI && bytes != Ovmf::of(config).variable_bytes;
-    let is_fixed = disk.key == TPM || is_padded && disk.volume.format() == Format::Raw;
-    wanted.filter(|_| !is_fixed).unwrap_or(disk.volume.format())
+/// The format of a disk's copy. swtpm reads only raw files.
+pub(crate) fn format_of_copy(disk: &Disk, wanted: Option<Format>) -> Format {
+    wanted.filter(|_| disk.key != TPM).unwrap_or(disk.volume.format())
 }
 
 /// Copies a volume that no guest writes to into a newly allocated one.

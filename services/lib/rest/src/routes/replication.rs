@@ -168,11 +168,7 @@ async fn delete(c: Context) -> Result<Value> {
 }
 
 async fn list_status(c: Context) -> Result<Value> {
-    match jobs(&c, c.uint("guest")?.unwrap_or(0), true).await {
-        // A node of release 0.2.0 runs no jobs, and monitoring clients query every node.
-        Err(error) if error.status() == 501 => Ok(json!([])),
-        listed => Ok(listed?.jobs.iter().map(describe).collect()),
-    }
+    Ok(jobs(&c, c.uint("guest")?.unwrap_or(0), true).await?.jobs.iter().map(describe).collect())
 }
 
 async fn status(c: Context) -> Result<Value> {

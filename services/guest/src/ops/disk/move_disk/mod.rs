@@ -92,7 +92,7 @@ async fn plan_move(
             let disk = vm::find(guests, &loaded.config, request).await?;
             check_source(guests, vmid, loaded, request, &disk.volume).await?;
             guard::check_move(guests, vmid, &disk.key, &disk.volume).await?;
-            Ok((disk.volume.clone(), Plan::Vm(vm::plan(guests, vmid, &loaded.config, request, disk).await?)))
+            Ok((disk.volume.clone(), Plan::Vm(vm::plan(guests, vmid, request, disk).await?)))
         }
         GuestKind::Container if guests.is_running(vmid) => Err(Error::Running(vmid.get())),
         GuestKind::Container => {

@@ -54,7 +54,6 @@ pub(super) async fn find(
 pub(super) async fn plan(
     guests: &Guests,
     vmid: Vmid,
-    config: &VmConfig,
     request: &MoveDiskRequest,
     disk: Disk,
 ) -> Result<Plan, Error> {
@@ -63,9 +62,7 @@ pub(super) async fn plan(
     let wanted = requested_format(&request.format)?;
     guests.storages.check_content(&request.storage, GuestKind::Vm).await?;
     let bytes = disk_bytes(guests, &disk).await?;
-    // Unlike the format of a clone, this one was requested for the UEFI store itself.
-    let of_efi = wanted.filter(|_| key == quorate_formats::guest::state_disk::EFI);
-    let format = of_efi.unwrap_or_else(|| format_of_copy(config, &disk, bytes, wanted));
+    let format = format_of_copy(&disk, wanted);
     if wanted.is_some_and(|wanted| wanted != format) {
         return reject(&format!("this volume must stay in the format {}", format.name()));
     }

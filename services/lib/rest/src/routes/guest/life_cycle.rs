@@ -6,8 +6,8 @@ use quorate_formats::{
 };
 use quorate_proto::guest::v1::{
     CloneContainerRequest, CloneGuestRequest, CloneMode, ConfigEntry, ContainerCredentials,
-    ConvertToTemplateRequest, CreateRequest, DestroyRequest, GetFeaturesRequest, GuestSetup,
-    RestoreContainerRequest, RestoreRequest,
+    ConvertToTemplateRequest, CreateRequest, DestroyRequest, GuestSetup, RestoreContainerRequest,
+    RestoreRequest,
 };
 use quorate_types::Reason;
 use serde_json::Value;
@@ -74,11 +74,6 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
 
 async fn create(c: &Context, mut request: CreateRequest) -> Result<Value> {
     if c.flag("ha-managed") {
-        match guests(c).get_features(GetFeaturesRequest { vmid: 0 }).await {
-            Ok(features) if features.get_ref().setup => {}
-            Err(status) if status.code() != tonic::Code::Unimplemented => return Err(status.into()),
-            _ => refuse(c, "ha-managed", "the node runs an older release; upgrade it")?,
-        }
         let start = std::mem::take(&mut request.start);
         request.setup = Some(GuestSetup { ha: true, start, ..Default::default() });
     }

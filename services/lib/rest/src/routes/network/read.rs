@@ -49,7 +49,7 @@ async fn entries(c: &Context) -> Result<Entries> {
                 c.set_changes(network.diff);
             }
         }
-        // The node runs an older release, or its clusterd is down.
+        // The node's clusterd is down.
         Err(status) => tracing::debug!(%status, "listing interfaces without their configuration"),
     }
     Ok(entries)
