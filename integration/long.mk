@@ -60,7 +60,7 @@ long-replication: deps-system build ## A replicated HA guest under 200 random ki
 long-scale: deps-system release ## 32 whole nodes with HA and 5,000 guests: idle cost, five failures, a rolling update
 	$(WITH_RELEASE) $(LONG_TEST) -p guest-tests $(IGNORED) --nocapture scale::
 
-long-upgrade: deps-system build ## Rolling upgrades from each release, which it builds
+long-upgrade: deps-system build ## The rolling upgrade from the previous release, which it builds
 	$(LONG_TEST) -p compat-tests $(IGNORED) long_
 
 long-block-storage: deps-system build ## LVM, LVM-thin and ZFS in the kernel VM

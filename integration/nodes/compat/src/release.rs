@@ -24,6 +24,12 @@ impl Release {
         Self { commit: "709f926".into() }
     }
 
+    /// Release 0.2.1, whose interfaces are kept and from which a rolling upgrade works.
+    #[must_use]
+    pub fn previous() -> Self {
+        Self { commit: "bad2408".into() }
+    }
+
     /// Whether it is 0.1.0, which had no REST API, tasks, jobs or permissions.
     #[must_use]
     pub fn is_first(&self) -> bool {

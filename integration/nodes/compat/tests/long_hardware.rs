@@ -1,11 +1,11 @@
-//! A VM that release 0.1.0 started keeps its devices for as long as its memory lives.
+//! A snapshot with memory of release 0.1.0 returns the VM to the devices of that release.
 
 use cluster_tests::Lab;
 use compat_tests::{
     nodes::{self, ok},
     release::{Release, current_programs},
 };
-use guest_tests::{counted, create_qcow2, has_qemu, pci_addresses, qm};
+use guest_tests::{counted, create_qcow2, has_qemu, pci_addresses};
 use playground::Setup;
 
 /// Devices on every bus, and settings that 0.1.0 ignored.
@@ -15,7 +15,7 @@ const DEVICES: &str = "qm set 100 --memory 32 --vga std --net0 virtio,queues=2 -
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: builds the programs of release 0.1.0"]
-async fn long_a_released_vm_keeps_its_layout_across_migration_and_rollback_until_a_cold_start() {
+async fn long_a_released_snapshot_with_memory_keeps_its_layout_until_a_cold_start() {
     if !has_qemu() {
         return;
     }
@@ -30,34 +30,33 @@ async fn long_a_released_vm_keeps_its_layout_across_migration_and_rollback_until
     counted(old, "100", 2).await;
     let layout = pci_addresses(old, "100").await;
     ok(old, "qm snapshot 100 old --vmstate").await;
-    let [second, third] = [2, 3].map(|number| lab.node(number).with_bin_dir(&current_programs()));
-    for node in [&second, &third] {
+    ok(old, "qm stop 100").await;
+    for node in lab.all() {
         node.stop().await.expect("the daemons stop");
-        node.start().await.expect("the daemons start");
-        lab.settled(&lab.all()).await;
     }
+    let [first, second, third] = [1, 2, 3].map(|number| lab.node(number).with_bin_dir(&current_programs()));
+    for node in [&first, &second, &third] {
+        node.start().await.expect("the daemons start");
+    }
+    lab.settled(&lab.all()).await;
 
     for (node, command, then) in [
-        (old, "qm migrate 100 hp2 --online", &second),
-        (&second, "qm migrate 100 hp3 --online", &third),
-        (&third, "qm snapshot 100 new --vmstate", &third),
-        (&third, "qm set 100 --delete bios", &third),
+        (&first, "qm rollback 100 old", &first),
+        (&first, "qm migrate 100 hp2 --online", &second),
+        (&second, "qm snapshot 100 new --vmstate", &second),
+        (&second, "qm set 100 --delete bios", &second),
     ] {
         ok(node, command).await;
         counted(then, "100", 2).await;
         assert_eq!(pci_addresses(then, "100").await, layout, "{command}");
     }
 
-    ok(&third, "qm stop 100").await;
-    ok(&third, "qm start 100").await;
-    counted(&third, "100", 2).await;
-    assert_eq!(pci_addresses(&third, "100").await["net0"], "00:12.0");
-    let said = qm(&third, &["migrate", "100", "hp1", "--online"]).await;
-    assert!(!said.ok && said.err.contains("upgrade it first"), "{said:?}");
+    ok(&second, "qm stop 100").await;
+    ok(&second, "qm start 100").await;
+    counted(&second, "100", 2).await;
+    assert_eq!(pci_addresses(&second, "100").await["net0"], "00:12.0");
 
-    for snapshot in ["old", "new"] {
-        ok(&third, &format!("qm rollback 100 {snapshot}")).await;
-        counted(&third, "100", 2).await;
-        assert_eq!(pci_addresses(&third, "100").await, layout, "{snapshot}");
-    }
+    ok(&second, "qm rollback 100 new").await;
+    counted(&second, "100", 2).await;
+    assert_eq!(pci_addresses(&second, "100").await, layout);
 }

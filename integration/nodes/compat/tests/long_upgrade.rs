@@ -1,4 +1,4 @@
-//! A rolling upgrade from each release to the current programs, under writes and with running guests.
+//! A rolling upgrade from the previous release to the current programs, under writes and with running guests.
 
 use cluster_tests::{
     Lab, wait,
@@ -7,6 +7,7 @@ use cluster_tests::{
 use compat_tests::{
     nodes::{self, ok, until_prints},
     release::{Release, current_programs},
+    state::replication,
 };
 use guest_tests::{counted, counts_in, create, has_qemu, pid, printed, qm, status_is};
 use playground::{Node, Setup};
@@ -79,121 +80,117 @@ async fn upgrade(lab: &Lab, number: usize, writers: &mut [Writer], guests: [&Gue
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: builds the programs of each release"]
+#[ignore = "long: builds the programs of the previous release"]
 async fn a_released_cluster_is_upgraded_node_by_node_without_losing_a_write_or_restarting_a_guest() {
     if !has_qemu() {
         return;
     }
-    for release in Release::all() {
-        // Commands on the lab's nodes remain the release's, also after the upgrade.
-        let lab = Lab::stopped(&Setup::default(), &release.programs()).await;
-        nodes::start(&lab).await;
-        lab.form().await;
-        nodes::share_storage(&lab).await;
-        let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
-        create(first, "100", &[]).await;
-        ok(first, "ha-manager add vm:100").await;
-        create(second, "101", &[]).await;
-        ok(second, "qm start 101").await;
-        create(third, "102", &[]).await;
-        ok(third, "ha-manager add vm:102").await;
-        let (managed, mut plain) = (Guest::on(first, "100").await, Guest::on(second, "101").await);
-        let mut drained = Guest::on(third, "102").await;
-        // The old client writes through the first node to be upgraded, the current client through the last.
-        let mut writers =
-            [Writer::start(first, "old"), Writer::start(&third.with_bin_dir(&current_programs()), "new")];
+    // Commands on the lab's nodes remain the release's, also after the upgrade.
+    let lab = Lab::stopped(&Setup::default(), &Release::previous().programs()).await;
+    nodes::start(&lab).await;
+    lab.form().await;
+    nodes::share_storage(&lab).await;
+    let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
+    create(first, "100", &[]).await;
+    ok(first, "ha-manager add vm:100").await;
+    create(second, "101", &[]).await;
+    ok(second, "qm start 101").await;
+    create(third, "102", &[]).await;
+    ok(third, "ha-manager add vm:102").await;
+    let (managed, mut plain) = (Guest::on(first, "100").await, Guest::on(second, "101").await);
+    let mut drained = Guest::on(third, "102").await;
+    // The old client writes through the first node to be upgraded, the current client through the last.
+    let mut writers =
+        [Writer::start(first, "old"), Writer::start(&third.with_bin_dir(&current_programs()), "new")];
 
-        upgrade(&lab, 1, &mut writers, [&managed, &plain, &drained]).await;
-        // From an old node to a new one. The way back is closed: an old node may not know the VM's hardware.
-        plain.migrate(first).await;
-        let series = concat!(" ", env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"), ".");
-        if ok(second, "qm --version").await.contains(series) {
-            // It is open between builds of the same minor version.
-            create(first, "103", &[]).await;
-            ok(first, "qm start 103").await;
-            Guest::on(first, "103").await.migrate(second).await;
-        } else {
-            let said = qm(first, &["migrate", "101", "hp2", "--online"]).await;
-            assert!(!said.ok && said.err.contains("upgrade it first"), "{said:?}");
-        }
-        upgrade(&lab, 2, &mut writers, [&managed, &plain, &drained]).await;
-        // From an old node to a new one under HA.
-        drained.migrate(second).await;
-        until_prints(second, "ha-manager status", "service vm:102 (hp2, started)").await;
-        upgrade(&lab, 3, &mut writers, [&managed, &plain, &drained]).await;
-        plain.migrate(third).await;
-
-        let [old, new] = writers;
-        let records = [old.stop().await, new.stop().await];
-        lab.settled(&lab.all()).await;
-        for record in &records {
-            let counts = [record.acknowledged.len(), record.refused.len(), record.unknown.len()];
-            println!("writes acknowledged, rejected, unknown: {counts:?}");
-            for node in lab.all() {
-                writer::check(node, record).await;
-            }
-        }
-        managed.assert_uninterrupted().await;
+    upgrade(&lab, 1, &mut writers, [&managed, &plain, &drained]).await;
+    // From an old node to a new one. The way back is closed: an old node may not know the VM's hardware.
+    plain.migrate(first).await;
+    let series = concat!(" ", env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"), ".");
+    if ok(second, "qm --version").await.contains(series) {
+        // It is open between builds of the same minor version.
+        create(first, "103", &[]).await;
+        ok(first, "qm start 103").await;
+        Guest::on(first, "103").await.migrate(second).await;
+    } else {
+        let said = qm(first, &["migrate", "101", "hp2", "--online"]).await;
+        assert!(!said.ok && said.err.contains("upgrade it first"), "{said:?}");
     }
+    upgrade(&lab, 2, &mut writers, [&managed, &plain, &drained]).await;
+    // From an old node to a new one under HA.
+    drained.migrate(second).await;
+    until_prints(second, "ha-manager status", "service vm:102 (hp2, started)").await;
+    assert_eq!(nodes::json(first, "pvecm cfg status").await["cluster_level"], 3);
+    upgrade(&lab, 3, &mut writers, [&managed, &plain, &drained]).await;
+    let status = nodes::json(first, "pvecm cfg status").await;
+    assert_eq!(status["cluster_level"], status["local_level"], "{status}");
+    plain.migrate(third).await;
+
+    let [old, new] = writers;
+    let records = [old.stop().await, new.stop().await];
+    lab.settled(&lab.all()).await;
+    for record in &records {
+        let counts = [record.acknowledged.len(), record.refused.len(), record.unknown.len()];
+        println!("writes acknowledged, rejected, unknown: {counts:?}");
+        for node in lab.all() {
+            writer::check(node, record).await;
+        }
+    }
+    managed.assert_uninterrupted().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: builds the programs of each release"]
+#[ignore = "long: builds the programs of the previous release"]
 async fn restore_and_evacuation_work_when_only_one_node_is_upgraded() {
-    for release in Release::all() {
-        let lab = Lab::stopped(&Setup::default(), &release.programs()).await;
-        nodes::start(&lab).await;
-        lab.form().await;
-        let (old_cli, old_node) = (lab.node(1), lab.node(2));
-        let upgraded = &old_cli.with_bin_dir(&current_programs());
-        upgraded.stop().await.expect("the daemons stop");
-        upgraded.start().await.expect("the daemons start");
-        lab.settled(&lab.all()).await;
+    let lab = Lab::stopped(&Setup::default(), &Release::previous().programs()).await;
+    nodes::start(&lab).await;
+    lab.form().await;
+    let (old_cli, old_node) = (lab.node(1), lab.node(2));
+    let upgraded = &old_cli.with_bin_dir(&current_programs());
+    upgraded.stop().await.expect("the daemons stop");
+    upgraded.start().await.expect("the daemons start");
+    lab.settled(&lab.all()).await;
 
-        let outside = tempfile::tempdir().expect("a temporary directory");
-        let archive = outside.path().join("config.tar").display().to_string();
-        ok(old_node, "pvecm cfg mkdir restored").await;
-        ok(old_node, &format!("pvecm cfg backup {archive}")).await;
-        // With 0.1.0, hp2 has no clusterd, so the current CLI falls back to its own node.
-        for (node, at) in [(upgraded, ""), (upgraded, " --at hp2"), (old_cli, "")] {
-            ok(upgraded, "pvecm cfg rm restored").await;
-            ok(node, &format!("pvecm cfg restore {archive} --prefix restored --force{at}")).await;
-            ok(old_node, "pvecm cfg ls restored --linearizable").await;
-        }
+    let outside = tempfile::tempdir().expect("a temporary directory");
+    let archive = outside.path().join("config.tar").display().to_string();
+    ok(old_node, "pvecm cfg mkdir restored").await;
+    ok(old_node, &format!("pvecm cfg backup {archive}")).await;
+    for (node, at) in [(upgraded, ""), (upgraded, " --at hp2"), (old_cli, "")] {
+        ok(upgraded, "pvecm cfg rm restored").await;
+        ok(node, &format!("pvecm cfg restore {archive} --prefix restored --force{at}")).await;
+        ok(old_node, "pvecm cfg ls restored --linearizable").await;
+    }
 
-        for (vmid, node, at) in [(100, upgraded, ""), (101, upgraded, " --at hp2"), (102, old_cli, "")] {
-            ok(old_node, &format!("qm create {vmid} --memory 32")).await;
-            ok(upgraded, &format!("pvecm cfg get nodes/hp2/qemu-server/{vmid}.conf --linearizable")).await;
-            ok(node, &format!("pvecm evacuate hp2 --target hp3{at}")).await;
-            ok(old_node, &format!("pvecm cfg get nodes/hp3/qemu-server/{vmid}.conf --linearizable")).await;
-        }
+    for (vmid, node, at) in [(100, upgraded, ""), (101, upgraded, " --at hp2"), (102, old_cli, "")] {
+        ok(old_node, &format!("qm create {vmid} --memory 32")).await;
+        ok(upgraded, &format!("pvecm cfg get nodes/hp2/qemu-server/{vmid}.conf --linearizable")).await;
+        ok(node, &format!("pvecm evacuate hp2 --target hp3{at}")).await;
+        ok(old_node, &format!("pvecm cfg get nodes/hp3/qemu-server/{vmid}.conf --linearizable")).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: builds the programs of each release"]
-async fn qm_runs_the_steps_whose_request_fields_an_old_node_ignores() {
+#[ignore = "long: builds the programs of the previous release"]
+async fn a_synchronous_replica_stays_current_while_its_two_nodes_are_upgraded() {
     if !has_qemu() {
         return;
     }
-    for release in Release::all() {
-        let lab = Lab::stopped(&Setup::default(), &release.programs()).await;
+    for order in [[1, 2], [2, 1]] {
+        let lab = Lab::stopped(&Setup::default(), &Release::previous().programs()).await;
         nodes::start(&lab).await;
         lab.form().await;
-        nodes::share_storage(&lab).await;
-        let (upgraded, old_node) = (&lab.node(1).with_bin_dir(&current_programs()), lab.node(2));
-        upgraded.stop().await.expect("the daemons stop");
-        upgraded.start().await.expect("the daemons start");
-        lab.settled(&lab.all()).await;
-        create(old_node, "100", &[]).await;
-        lab.settled(&lab.all()).await;
-
-        ok(upgraded, "qm clone 100 101 --target hp3").await;
-        ok(old_node, "pvecm cfg get nodes/hp3/qemu-server/101.conf --linearizable").await;
-
-        ok(old_node, "ha-manager add vm:100 --state stopped").await;
-        until_prints(upgraded, "ha-manager config", "state stopped").await;
-        ok(upgraded, "qm start 100").await;
-        until_prints(upgraded, "ha-manager config", "state started").await;
+        let primary = lab.node(1);
+        replication::start_replicated(primary, 100).await;
+        let qemu = pid(primary, "100").await;
+        for number in order {
+            let node = lab.node(number).with_bin_dir(&current_programs());
+            node.stop().await.expect("the daemons stop");
+            node.start().await.expect("the daemons start");
+            lab.settled(&lab.all()).await;
+            replication::until_current(primary, 100).await;
+            assert!(ok(primary, "pvesr verify 100-0").await.contains("intact"));
+        }
+        assert_eq!(pid(primary, "100").await, qemu);
+        assert!(replication::has_data(lab.node(2), 100));
     }
 }

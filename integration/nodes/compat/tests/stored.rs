@@ -7,7 +7,7 @@ use compat_tests::{
     nodes::{self, ok, until_prints},
     release::{Release, current_programs},
     state::{
-        self, CLUSTER_FIREWALL_PORT, HOST_FIREWALL_PORT, USERS,
+        self, CLUSTER_FIREWALL_PORT, HOST_FIREWALL_PORT, USERS, replication,
         transcript::{Transcript, difference, is_volatile},
         usage,
     },
@@ -28,6 +28,15 @@ fn unpack(release: &Release, fixture: &str, lab: &Lab, format: u8) -> Transcript
     state::unpack(&release.dir().join(fixture), lab.playground().dir());
     lab.all().iter().for_each(|node| assert_eq!(state::store_format(node.root().as_path()), format));
     Transcript::take(lab.playground().dir())
+}
+
+/// The fixtures have no key for the ring.
+async fn give_ring_key(lab: &Lab) {
+    let first = lab.node(1);
+    ok(first, &format!("pvecm keygen {}", first.root().authkey().display())).await;
+    for node in &lab.all()[1..] {
+        fs::copy(first.root().authkey(), node.root().authkey()).expect("a copy");
+    }
 }
 
 async fn assert_as_recorded(transcript: &Transcript, lab: &Lab) {
@@ -94,10 +103,7 @@ async fn a_released_cluster_with_store_format_2_starts_with_all_its_data() {
         let lab = nodes::isolated(&current_programs()).await;
         let transcript = unpack(&release, state::CLUSTER, &lab, 2);
         let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
-        ok(first, &format!("pvecm keygen {}", first.root().authkey().display())).await;
-        for node in [second, third] {
-            fs::copy(first.root().authkey(), node.root().authkey()).unwrap();
-        }
+        give_ring_key(&lab).await;
         assert!(nodes::disk(first, 105, 0).exists(), "the fixture has an interrupted clone");
 
         nodes::start(&lab).await;
@@ -135,6 +141,38 @@ async fn a_released_cluster_with_store_format_2_starts_with_all_its_data() {
             until_prints(second, "qm config 103", "memory: 16").await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_released_replica_is_continued_and_promoted_with_its_data() {
+    if !nodes::can_isolate() {
+        return;
+    }
+    let lab = nodes::isolated(&current_programs()).await;
+    let transcript = unpack(&Release::previous(), state::REPLICATED, &lab, 1);
+    let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
+    give_ring_key(&lab).await;
+    nodes::start(&lab).await;
+    lab.settled(&lab.all()).await;
+    assert_as_recorded(&transcript, &lab).await;
+    for node in lab.all() {
+        ok(node, "pvecm adopt").await;
+        lab.settled(&lab.all()).await;
+    }
+    until_prints(first, "ha-manager status", "disarmed").await;
+    ok(first, "pvecm notification set urgent --match-severity warning").await;
+    ok(first, "ha-manager crm-command arm-ha").await;
+
+    // It ran at the power failure.
+    ok(first, "qm start 101").await;
+    replication::until_current(first, 101).await;
+    assert!(ok(first, "pvesr verify 101-0").await.contains("intact"));
+
+    first.kill(None).await.expect("it runs");
+    lab.settled(&[second, third]).await;
+    ok(second, "pvesr promote 100-0 --node-is-off hp1").await;
+    ok(second, "qm start 100").await;
+    assert!(replication::has_data(second, 100) && replication::has_data(second, 101));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Every released command, flag, default, JSON key, exit code, reason code, metric and route still exists; and each check detects a removal.
+//! Every command, flag, default, JSON key, exit code, reason code, metric and route of the previous release still exists; and each check detects a removal.
 
 use std::fs;
 
@@ -10,7 +10,8 @@ use compat_tests::{
 use playground::shell::Said;
 use serde_json::json;
 
-fn assert_kept(release: &Release, file: &str, observe: impl FnOnce(&Surface) -> Surface) {
+fn assert_kept(file: &str, observe: impl FnOnce(&Surface) -> Surface) {
+    let release = Release::previous();
     let released = Surface::read(&release.dir().join(file));
     let missing = released.missing_in(&observe(&released));
     assert!(missing.is_empty(), "releases/{}/{file} lists what is now missing: {missing:#?}", release.commit);
@@ -19,16 +20,12 @@ fn assert_kept(release: &Release, file: &str, observe: impl FnOnce(&Surface) -> 
 #[test]
 fn released_commands_and_flags_exist() {
     let programs = Programs::new(&current_programs());
-    for release in Release::all() {
-        assert_kept(&release, "commands.txt", |released| programs.observe(released));
-    }
+    assert_kept("commands.txt", |released| programs.observe(released));
 }
 
 #[test]
 fn released_reason_codes_exist() {
-    for release in Release::all() {
-        assert_kept(&release, "reasons.txt", |_| reasons::observe(checkout()));
-    }
+    assert_kept("reasons.txt", |_| reasons::observe(checkout()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -37,13 +34,9 @@ async fn a_session_has_the_released_json_keys_exit_codes_and_metrics() {
         return;
     }
     let observed = session::run(&current_programs()).await;
-    for release in Release::all() {
-        assert_kept(&release, "output.txt", |_| observed.output.clone());
-        assert_kept(&release, "metrics.txt", |_| metrics::observe(&observed.metrics));
-        if !release.is_first() {
-            assert_kept(&release, "routes.txt", |released| routes::observe(&observed.routes, released));
-        }
-    }
+    assert_kept("output.txt", |_| observed.output.clone());
+    assert_kept("metrics.txt", |_| metrics::observe(&observed.metrics));
+    assert_kept("routes.txt", |released| routes::observe(&observed.routes, released));
 }
 
 /// The real programs, against a release that had more than they do.

@@ -1,9 +1,6 @@
 //! One examination of the cluster: the reports of all nodes, and the checks of what they share.
 
-use std::{
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
 use quorate_client::Counters;

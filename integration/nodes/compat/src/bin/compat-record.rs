@@ -9,7 +9,7 @@ use compat_tests::{
     surface::{commands::Programs, metrics, reasons, routes, session},
 };
 
-const PARTS: [&str; 5] = ["commands", "reasons", "session", "standalone", "cluster"];
+const PARTS: [&str; 6] = ["commands", "reasons", "session", "standalone", "cluster", "replicated"];
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -56,6 +56,9 @@ async fn main() -> ExitCode {
     }
     if wants("cluster") {
         record::cluster(&programs, &out).await;
+    }
+    if wants("replicated") {
+        record::replicated(&programs, &out).await;
     }
     ExitCode::SUCCESS
 }

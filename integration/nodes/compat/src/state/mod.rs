@@ -3,10 +3,12 @@
 //! | module | holds |
 //! |---|---|
 //! | [`record`] | creates the fixtures with a release's programs |
+//! | [`replication`] | a replicated VM with known data |
 //! | [`transcript`] | queries and their recorded results |
 //! | [`usage`] | the usage history |
 
 pub mod record;
+pub mod replication;
 pub mod transcript;
 pub mod usage;
 
@@ -22,6 +24,8 @@ use crate::nodes::host;
 pub const CLUSTER: &str = "cluster.tar.zst";
 /// A node that was never in a cluster, and `transcript.json`.
 pub const STANDALONE: &str = "standalone.tar.zst";
+/// Three members with two synchronous replicas, a mute, notification targets, a realm and disarmed HA; and `transcript.json`.
+pub const REPLICATED: &str = "replicated.tar.zst";
 /// The output of `pvecm cfg backup` in that cluster, compressed.
 pub const CONFIG_BACKUP: &str = "config-backup.tar.zst";
 /// The output of `vzdump` for a running VM.
@@ -40,12 +44,21 @@ pub const CLUSTER_FIREWALL_PORT: &str = "18080";
 /// Stands for the playground's directory in a fixture's text files.
 const PLAYGROUND: &str = "{playground}";
 
-/// Replaces a directory in the files that hold absolute paths: task logs, guestd's crash records and the transcript.
+/// Replaces a directory in the files that hold absolute paths: task logs, the daemons' records and the transcript.
 fn relocate(files: &[PathBuf], from: &str, to: &str) {
     for file in files {
-        if ["/tasks/", "/transfers/", "/transcript.json"]
-            .iter()
-            .any(|part| file.to_string_lossy().contains(part))
+        if [
+            "/tasks/",
+            "/transfers/",
+            "/operations/",
+            "/receipts/",
+            "/replication/",
+            "/findings.json",
+            "/notifications/",
+            "/transcript.json",
+        ]
+        .iter()
+        .any(|part| file.to_string_lossy().contains(part))
         {
             let text = fs::read_to_string(file).expect("a text file");
             fs::write(file, text.replace(from, to)).expect("a writable file");

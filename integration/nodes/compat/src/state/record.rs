@@ -9,8 +9,9 @@ use playground::Node;
 use serde_json::json;
 
 use super::{
-    CLUSTER, CLUSTER_FIREWALL_PORT, CONFIG_BACKUP, HOST_FIREWALL_PORT, PLAYGROUND, STANDALONE, USERS,
-    VM_ARCHIVE, VM_FACTS, archive_in, files_in, relocate, sha256, transcript::Transcript, usage,
+    CLUSTER, CLUSTER_FIREWALL_PORT, CONFIG_BACKUP, HOST_FIREWALL_PORT, PLAYGROUND, REPLICATED, STANDALONE,
+    USERS, VM_ARCHIVE, VM_FACTS, archive_in, files_in, relocate, replication, sha256, transcript::Transcript,
+    usage,
 };
 use crate::nodes::{self, host, ok, ok_with, until_prints};
 
@@ -110,6 +111,41 @@ pub async fn cluster(programs: &Path, out: &Path) {
     };
     let (clone, ()) = tokio::join!(nodes::run(first, "qm clone 104 105 --bwlimit 1", ""), power_failure);
     assert_ne!(clone.code, Some(0), "the clone was not interrupted");
+}
+
+/// Records a cluster with the state that 0.2.1 added. VM 100 was stopped, and VM 101 ran at a power failure.
+pub async fn replicated(programs: &Path, out: &Path) {
+    let lab = nodes::isolated(programs).await;
+    nodes::start(&lab).await;
+    lab.form().await;
+    let first = lab.node(1);
+    ok_with(first, "pvecm user add alice@pve", USERS[0].2).await;
+    ok(first, "pvecm user logout alice").await;
+    for vmid in [100, 101] {
+        replication::start_replicated(first, vmid).await;
+    }
+    for line in [
+        "qm stop 100",
+        "pvecm health mute STORAGE_OFFLINE --object storage:nas --for 366d --reason replaced",
+        "pvecm notification add webhook chat --method post --url http://127.0.0.1:9/hook",
+        "pvecm notification add matcher urgent --match-severity error --target chat",
+        "pveum realm add corp --type ldap --server1 127.0.0.1 --base_dn dc=example --user_attr uid",
+        "ha-manager crm-command disarm-ha freeze",
+    ] {
+        ok(first, line).await;
+    }
+    let secrets = erase_secrets(&lab).await;
+    lab.playground().kill().await.expect("the nodes end");
+    nodes::start(&lab).await;
+    lab.settled(&lab.all()).await;
+    compact(&lab, &secrets).await;
+
+    let mut transcript = Transcript::default();
+    transcript.add_store(first, &SECRETS).await;
+    for line in ["pvesr list", "pveum realm list", "qm config 100"] {
+        transcript.add(first, line).await;
+    }
+    pack(&lab, &transcript, &secrets, &out.join(REPLICATED)).await;
 }
 
 /// A store has format 2 only with this option or `auto_tie_breaker`.

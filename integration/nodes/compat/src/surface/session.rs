@@ -3,6 +3,7 @@
 //! A step's subject is its phase and its command line as written here, so neither may change once a release has recorded it.
 
 mod management;
+mod protection;
 
 use std::path::Path;
 
@@ -41,6 +42,7 @@ pub async fn run(programs: &Path) -> Observed {
     session.files().await;
     session.users().await;
     session.firewall().await;
+    session.replication().await;
     session.virtual_machines().await;
     session.containers().await;
     session.permissions().await;
@@ -49,6 +51,7 @@ pub async fn run(programs: &Path) -> Observed {
     session.tasks().await;
     session.high_availability().await;
     session.placement().await;
+    session.supervision().await;
     let routes = routes::fetch(lab.node(1)).await;
     let metrics = metrics::scrape_all(&lab).await;
     session.remove_guests().await;
