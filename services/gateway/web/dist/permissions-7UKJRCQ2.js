@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-4FXDZ2O3.js";import"./chunk-NSEIVUBW.js";import"./chunk-ZFRVYDNL.js";import"./chunk-HFIOTH3H.js";import"./chunk-A2UH3AF3.js";import"./chunk-PMQU3OGF.js";import"./chunk-SR6OAPYY.js";import"./chunk-XSQZ2YQI.js";import"./chunk-DIONJF26.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{b as Permissions,a as mayGrant};
