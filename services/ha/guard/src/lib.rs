@@ -212,8 +212,9 @@ impl Guard {
                     .to_owned());
             }
             (Verdict::Suspend, guest) => {
+                let has_watchdog = !lease.unwatched.contains(&self.sid) && self.run_dir.join(SOCKET).exists();
                 let frozen = match guest {
-                    Guest::Vm(vm) => vm.freeze(now, self.run_dir.join(SOCKET).exists()),
+                    Guest::Vm(vm) => vm.freeze(now, has_watchdog),
                     Guest::Container(container) => container.freeze(now),
                 };
                 return frozen.map(|()| FENCED_INTERVAL).map_err(|cause| ended(&cause));

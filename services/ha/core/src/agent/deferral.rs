@@ -30,6 +30,7 @@ pub(super) struct Terms {
     deferred: BTreeSet<Sid>,
     grace: Duration,
     watched: BTreeSet<Sid>,
+    unwatched: BTreeSet<Sid>,
 }
 
 impl Agent {
@@ -69,21 +70,23 @@ impl Agent {
             (true, false) => deferred.clone(),
             (true, true) => BTreeSet::new(),
         };
+        let unwatched = if own_delay.is_zero() { BTreeSet::new() } else { &status.guarded - &watched };
         // A renewal in a full config store repeats the stored lists.
         status.protection.remove(&MountProtection::Deferred);
         if deferred.is_empty() {
-            return Terms { watched, ..Terms::default() };
+            return Terms { watched, unwatched, ..Terms::default() };
         }
         let millis = deferral.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX);
         status.protection.insert(MountProtection::Deferred, deferred.iter().map(|sid| sid.vmid()).collect());
         (status.lifetime_ms, status.deferral_ms) = (status.lifetime_ms.saturating_add(millis), Some(millis));
-        Terms { deferred, grace, watched }
+        Terms { deferred, grace, watched, unwatched }
     }
 
     /// Restricts the local lease to a renewal that is about to be sent, and whose usual lease lasts until `end`.
     pub(super) fn restrict_deferral(&mut self, status: &AgentStatus, terms: &Terms, end: Moment) {
         self.lease.deferred.retain(|sid| terms.deferred.contains(sid) || !status.guarded.contains(sid));
         self.lease.watched.retain(|sid| terms.watched.contains(sid));
+        self.lease.unwatched.retain(|sid| !terms.watched.contains(sid));
         if !terms.deferred.is_empty() {
             self.lease.grace = self.lease.grace.min((end + terms.grace).saturating_sub(self.lease.end()));
         }
@@ -96,6 +99,9 @@ impl Agent {
     }
 
     pub(super) fn grant_deferral(&mut self, terms: Terms) {
+        // A copy that was taken over is not guarded, and may need long to exit.
+        self.lease.unwatched.retain(|sid| self.processes.contains_key(sid));
+        self.lease.unwatched.extend(terms.unwatched);
         (self.lease.deferred, self.lease.grace, self.lease.watched) =
             (terms.deferred, terms.grace, terms.watched);
     }

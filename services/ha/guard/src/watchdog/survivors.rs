@@ -38,6 +38,10 @@ impl Survivors {
         }
         // A search that fails proves nothing, and is repeated at the next call.
         self.clean_epoch = None;
+        let is_due = |sid, epoch| {
+            !lease.unwatched.contains(&sid)
+                && matches!(lease.verdict(sid, epoch, now), Verdict::Suspend | Verdict::Kill)
+        };
         let entries = present(fs::read_dir(&self.guests).and_then(Iterator::collect::<io::Result<Vec<_>>>));
         let mut is_clean = entries.is_ok();
         for directory in entries.into_iter().flatten().flatten().map(|entry| entry.path()) {
@@ -52,7 +56,7 @@ impl Survivors {
             let Some(epoch) = epoch else { continue };
             is_clean &= epoch == lease.epoch;
             // A guest that cannot be inspected counts as running.
-            if matches!(lease.verdict(sid, epoch, now), Verdict::Suspend | Verdict::Kill)
+            if is_due(sid, epoch)
                 && (vm_may_write(&directory).unwrap_or(true)
                     || container::may_write(&directory).unwrap_or(true))
             {
@@ -62,7 +66,7 @@ impl Survivors {
         let pending = write_back::pending(&self.guests);
         is_clean &= pending.as_ref().is_ok_and(Vec::is_empty);
         for (sid, epoch) in pending.unwrap_or_default() {
-            if matches!(lease.verdict(sid, epoch, now), Verdict::Suspend | Verdict::Kill) {
+            if is_due(sid, epoch) {
                 return Some(sid.vmid().to_string());
             }
         }
@@ -123,6 +127,21 @@ mod tests {
         assert_eq!([finds(1, 0), finds(1, 10), finds(2, 10)], [true, false, true]);
         announcement.unlock().unwrap();
         assert!(!finds(1, 0));
+    }
+
+    #[test]
+    fn a_guest_counts_after_its_grace_and_never_if_its_takeover_waits_for_no_reset() {
+        let run_dir = tempfile::tempdir().unwrap();
+        let mut survivors = Survivors::new(run_dir.path());
+        for vmid in ["100", "101"] {
+            let directory = survivors.guests.join(vmid);
+            fs::create_dir_all(directory.join("pid")).unwrap();
+            fs::write(RuntimeFiles(&directory).guard_epoch(), "1").unwrap();
+        }
+        let text =
+            "until_ms: 10000\nepoch: 1\ndeferred: 100\ngrace_ms: 50000\nunwatched: 101\nguarded: 100 101\n";
+        let found = [9, 59, 60].map(|now| survivors.find(&LocalLease::parse(text), Moment::from_secs(now)));
+        assert_eq!(found, [None, None, Some("100".to_owned())]);
     }
 
     #[test]

@@ -52,6 +52,9 @@ pub struct LocalLease {
     pub grace: Duration,
     /// Guests that no manager takes over until the watchdog has had the time to reset the node.
     pub watched: BTreeSet<Sid>,
+    /// Guests whose takeover relies on no reset, and for which the watchdog therefore causes none. A guest is in neither list
+    /// while a renewal that moves it is in flight.
+    pub unwatched: BTreeSet<Sid>,
 }
 
 /// What the lease means for one guarded guest.
@@ -95,6 +98,7 @@ impl LocalLease {
             ("deferred", print_sids(&self.deferred)),
             ("grace_ms", self.grace.as_millis().to_string()),
             ("watched", print_sids(&self.watched)),
+            ("unwatched", print_sids(&self.unwatched)),
             // Without it, a guard of release 0.2.1 kills a container instead of suspending it.
             ("revocable", "1".to_owned()),
             ("guarded", print_sids(&self.guarded)),
@@ -125,6 +129,7 @@ impl LocalLease {
             deferred: parse_sids(value("deferred").unwrap_or_default()),
             grace: moment(value("grace_ms").unwrap_or_default()),
             watched: parse_sids(value("watched").unwrap_or_default()),
+            unwatched: parse_sids(value("unwatched").unwrap_or_default()),
         }
     }
 
@@ -304,6 +309,7 @@ mod tests {
                 deferred: guarded.iter().copied().take(2).collect(),
                 grace: Duration::from_millis((until / 7).into()),
                 watched: guarded.iter().copied().skip(2).collect(),
+                unwatched: guarded.iter().copied().skip(3).collect(),
                 guarded,
             };
             prop_assert_eq!(LocalLease::parse(&lease.print()), lease);

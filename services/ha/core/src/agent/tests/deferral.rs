@@ -42,6 +42,21 @@ fn the_grace_and_the_watchdog_apply_once_the_managers_know_of_them() {
 }
 
 #[test]
+fn the_watchdog_ignores_a_guest_only_while_no_manager_can_rely_on_its_reset() {
+    let (mut agent, mut files) = lab(20 * S);
+    let deferral = |vmids| Deferral { vmids, lifetime: DEFERRED_LEASE, reset_delay: 20 * S };
+    agent.set_deferral(deferral(BTreeSet::new()));
+    let outputs = agent.round(103 * S, &files, &running(), 0);
+    assert!(renewed(&mut agent, &mut files, &outputs).unwatched.contains(&sid()));
+    assert_eq!(published(&files), [10, 10]);
+
+    agent.set_deferral(deferral([100].into()));
+    let outputs = agent.round(104 * S, &files, &running(), 0);
+    let [Output::PublishLease(lease), Output::Write(_)] = &outputs[..] else { panic!("{outputs:?}") };
+    assert!(lease.unwatched.is_empty() && lease.watched.is_empty(), "{lease:?}");
+}
+
+#[test]
 fn a_guest_runs_through_an_outage_and_a_fence_of_the_other_guests() {
     let (mut agent, mut files) = lab(Duration::ZERO);
     let outputs = agent.round(101 * S, &files, &running(), 0);
