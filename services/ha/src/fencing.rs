@@ -179,7 +179,7 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
     let is_armed = files.disarm().is_none() && agent.is_some_and(|agent| agent.mode != Mode::Restart);
     let unlocked = snapshot.inventory.unlocked_disk(sid.vmid()).filter(|_| is_armed);
     let (fencing, cause) = match agent.filter(|_| runs) {
-        Some(agent) if agent.guarded.contains(&sid) => {
+        Some(agent) if agent.guarded.contains(&sid) || agent.is_unfenced(sid) => {
             found.map_or(("suspend", String::new()), |(cause, _)| ("kill", cause.clone()))
         }
         Some(agent) if agent.exempt.contains(&sid) => {

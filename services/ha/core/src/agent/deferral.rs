@@ -34,7 +34,7 @@ pub(super) struct Terms {
 }
 
 impl Agent {
-    /// Sets the guests that need a longer lease. One that has got it keeps it at least until it stops.
+    /// Sets the guests that need a longer lease. One that relies on the watchdog keeps it while it is on this node.
     pub fn set_deferral(&mut self, deferral: Deferral) {
         self.deferral = deferral;
     }
@@ -49,7 +49,7 @@ impl Agent {
     }
 
     /// Adds the deferral to a renewal that grants this `lifetime` to all guests.
-    pub(super) fn defer(&self, status: &mut AgentStatus, lifetime: Duration) -> Terms {
+    pub(super) fn defer(&self, now: Moment, status: &mut AgentStatus, lifetime: Duration) -> Terms {
         // After a fork of the config store, the other side assumes that this node's guests have the usual lease.
         let may_fork = self.peer.exists()
             || self.is_minority
@@ -57,10 +57,10 @@ impl Agent {
         let grace = if may_fork { Duration::ZERO } else { self.deferral.lifetime.saturating_sub(lifetime) };
         let (common_delay, own_delay) = self.reset_delays();
         let deferral = grace + own_delay;
-        // guestd reports nothing while it replaces a guard, and relies on the watchdog before its report has arrived.
+        // A withdrawal precedes its renewal, so it waits for a sound lease. guestd relies on the watchdog before its report has arrived.
         let keeps_it = |sid: &Sid| {
             self.lease.deferred.contains(sid)
-                && (self.processes.contains_key(sid) || self.lease.watched.contains(sid))
+                && (!self.may_withdraw(now) || (!own_delay.is_zero() && self.lease.watched.contains(sid)))
         };
         let needs_it = |sid: &Sid| self.deferral.vmids.contains(&sid.vmid()) || keeps_it(sid);
         let deferred: BTreeSet<Sid> =

@@ -106,10 +106,15 @@ impl Agent {
         self.processes.iter().filter(|(_, process)| process.guarded).map(|(sid, _)| *sid)
     }
 
+    /// Whether an exemption or a grace may end: the last renewal has succeeded, and its lease is not about to expire.
+    pub(super) fn may_withdraw(&self, now: Moment) -> bool {
+        self.last.is_some() && self.lease.left(now) > START
+    }
+
     /// The guests that keep running after the lease expires.
     fn exempt(&self, now: Moment, files: &Files, guests: &Guests) -> BTreeSet<Sid> {
         let exempts_all = self.mode == Mode::Restart || files.disarm().is_some();
-        let may_withdraw = self.last.is_some() && self.lease.left(now) > START;
+        let may_withdraw = self.may_withdraw(now);
         let is_exempt = |sid: &Sid| {
             exempts_all
                 || self.pinned.contains(&sid.vmid())
@@ -170,7 +175,7 @@ impl Agent {
         self.peer.publish(&mut status, self.merge.quorum(), self.processes.keys().chain(commands).copied());
         self.returned.publish(&mut status);
         self.shrink(now, files, &mut status);
-        let terms = self.defer(&mut status, lifetime);
+        let terms = self.defer(now, &mut status, lifetime);
         let mut covered = guests.covered;
         covered.retain(|sid| status.guarded.contains(sid) || status.exempt.contains(sid));
         let is_due = self.last.as_ref().is_none_or(|last| {

@@ -79,6 +79,21 @@ fn a_guest_runs_through_an_outage_and_a_fence_of_the_other_guests() {
 }
 
 #[test]
+fn a_grace_ends_with_its_cause_but_not_during_an_outage() {
+    let (mut agent, mut files) = lab(Duration::ZERO);
+    let outputs = agent.round(101 * S, &files, &running(), 0);
+    renewed(&mut agent, &mut files, &outputs);
+    agent.round(104 * S, &files, &running(), 0);
+    assert_eq!(agent.handle_write_result(WriteResult::Unknown), []);
+    agent.set_deferral(Deferral { lifetime: DEFERRED_LEASE, ..Deferral::default() });
+    for (now, expected) in [(105, [10, 60]), (106, [10, 10])] {
+        let outputs = agent.round(now * S, &files, &running(), 0);
+        renewed(&mut agent, &mut files, &outputs);
+        assert_eq!(published(&files), expected);
+    }
+}
+
+#[test]
 fn a_grace_is_withdrawn_before_a_renewal_under_an_override() {
     let (mut agent, mut files) = lab(Duration::ZERO);
     let outputs = agent.round(101 * S, &files, &running(), 0);
