@@ -452,7 +452,9 @@ async fn long_a_node_arms_softdog_for_a_vm_without_locks_and_only_that_vm_waits_
     cli::put(node, "nodes/hp3/qemu-server/100.conf", &format!("{config}scsi1: /dev/null,shared=1\n")).await;
     wait::until("only VM 100 waits for the watchdog", async || {
         let lease = lease(node);
-        let is_watched = lease.watched.iter().map(|sid| sid.vmid()).eq([100]) && lease.exempt.is_empty();
+        let is_watched = lease.watched.iter().map(|sid| sid.vmid()).eq([100])
+            && lease.unwatched.iter().map(|sid| sid.vmid()).eq([101])
+            && lease.exempt.is_empty();
         if is_watched { Ok(()) } else { Err(lease.print()) }
     })
     .await;
