@@ -142,7 +142,7 @@ pub async fn replicated(programs: &Path, out: &Path) {
 
     let mut transcript = Transcript::default();
     transcript.add_store(first, &SECRETS).await;
-    for line in ["pvesr list", "pveum realm list", "qm config 100"] {
+    for line in ["pvesh get /cluster/replication", "pveum realm list", "qm config 100"] {
         transcript.add(first, line).await;
     }
     pack(&lab, &transcript, &secrets, &out.join(REPLICATED)).await;

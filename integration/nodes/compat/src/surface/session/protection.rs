@@ -52,7 +52,7 @@ impl Session<'_> {
                 "pvenode cert info",
                 "pvenode config get",
                 "pveam available --section cloud",
-                "pvesm prune-backups local --dry-run",
+                "pvesm prune-backups local --keep-last 3 --dry-run",
                 "ha-manager crm-command disarm-ha freeze",
                 "ha-manager crm-command arm-ha",
             ],
