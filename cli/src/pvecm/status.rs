@@ -190,6 +190,7 @@ async fn store_notes(client: &Client, is_quorate: bool) {
 }
 
 /// Asks membershipd for the ring; if it does not answer, the gateway can still tell which cluster there is.
+#[expect(clippy::result_large_err, reason = "it is called once")]
 async fn ring_status(client: &Client) -> Result<Ring, (Option<ClusterBlock>, Error)> {
     let failure = match client.membership().get_status(client.request(GetStatusRequest {})).await {
         Ok(answer) => return Ok(answer.into_inner()),

@@ -95,6 +95,7 @@ struct MainThread {
 }
 
 /// The result of a background task.
+#[expect(clippy::large_enum_variant, reason = "only a few exist at a time")]
 enum Completion {
     /// After a failure, also the agent's file as the config store has it now.
     Renewal(WriteResult, Option<File>),

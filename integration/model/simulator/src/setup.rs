@@ -352,7 +352,7 @@ fn quorum_options(rng: &mut Rng, votes: &BTreeMap<NodeId, u32>, weighted: bool) 
 
 fn params(rng: &mut Rng, nodes: usize) -> Params {
     let defaults = rng.chance(MILLION / 3);
-    let mut one_of = |values: &[u32]| Some(*rng.pick(values)).filter(|_| !defaults);
+    let mut one_of = |values: &[u32]| (!defaults).then_some(*rng.pick(values));
     let settings = TotemSettings {
         token: one_of(&[500, 1000, 3000, 5000]),
         token_coefficient: one_of(&[0, 100, 650]),

@@ -36,7 +36,7 @@ impl Checksum {
     #[must_use]
     pub fn to_bytes(self) -> [u8; 32] {
         let mut bytes = [0; 32];
-        for (chunk, limb) in bytes.chunks_exact_mut(8).zip(self.0) {
+        for (chunk, limb) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(self.0) {
             chunk.copy_from_slice(&limb.to_le_bytes());
         }
         bytes
@@ -52,7 +52,7 @@ impl Checksum {
 }
 
 fn limbs(bytes: &[u8; 32]) -> impl Iterator<Item = u64> + '_ {
-    bytes.chunks_exact(8).map(|chunk| u64::from_le_bytes(chunk.try_into().expect("chunks of eight bytes")))
+    bytes.as_chunks::<8>().0.iter().copied().map(u64::from_le_bytes)
 }
 
 impl fmt::Display for Checksum {

@@ -317,7 +317,7 @@ impl Shared {
                     table.inodes.entered(ino, inode);
                     table.files.entered(ino, inode);
                     jobs.extend(
-                        table.finish_change(&tree, at, Some(ino).filter(|_| !after.renamed)).map(Job::Entry),
+                        table.finish_change(&tree, at, (!after.renamed).then_some(ino)).map(Job::Entry),
                     );
                 }
                 (Kind::New { at, .. }, _) => {

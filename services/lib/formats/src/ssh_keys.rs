@@ -43,7 +43,7 @@ pub fn known(present: &str, hosts: &[String], own: &[String]) -> String {
         }
         let (names, rest) = line.split_once(' ').filter(|(names, _)| !names.starts_with(['#', '@', '|']))?;
         let left: Vec<&str> = names.split(',').filter(|name| !hosts.iter().any(|own| own == name)).collect();
-        Some(format!("{} {rest}", left.join(","))).filter(|_| !left.is_empty())
+        (!left.is_empty()).then(|| format!("{} {rest}", left.join(",")))
     };
     let is_free = |line: &str| line.is_empty() || line.starts_with(['#', '@', '|']) || !line.contains(' ');
     let kept =

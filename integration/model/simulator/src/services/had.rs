@@ -191,6 +191,7 @@ impl Members {
 }
 
 /// The result of a task that the agent's driver has started.
+#[expect(clippy::large_enum_variant, reason = "only a few exist at a time")]
 enum Completion {
     Renewal(WriteResult),
     Touch(String),

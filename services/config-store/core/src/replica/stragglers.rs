@@ -158,7 +158,7 @@ impl Replica {
             let rank = u32::try_from(responded.range(..me).count()).expect("far fewer than 2^32 members");
             now + wait + stagger(rank, step)
         });
-        timer.due = Some((remedy, at)).filter(|_| at > now);
+        timer.due = (at > now).then_some((remedy, at));
         if at > now {
             return;
         }

@@ -68,7 +68,7 @@ impl Extent {
         bytes[..4].copy_from_slice(b"VMAE");
         bytes[6..8].copy_from_slice(&count.to_be_bytes());
         bytes[8..24].copy_from_slice(id);
-        for (place, cluster) in bytes[ENTRIES..].chunks_exact_mut(8).zip(&self.clusters) {
+        for (place, cluster) in bytes[ENTRIES..].as_chunks_mut::<8>().0.iter_mut().zip(&self.clusters) {
             place[..2].copy_from_slice(&cluster.mask.to_be_bytes());
             place[3] = cluster.device;
             place[4..].copy_from_slice(&cluster.number.to_be_bytes());
@@ -94,7 +94,7 @@ impl Extent {
         if bytes[8..24] != id[..] {
             return Err(ArchiveError::Foreign);
         }
-        let clusters = bytes[ENTRIES..].chunks_exact(8).map(|place| Cluster {
+        let clusters = bytes[ENTRIES..].as_chunks::<8>().0.iter().map(|place| Cluster {
             mask: u16::from_be_bytes([place[0], place[1]]),
             device: place[3],
             number: u32::from_be_bytes([place[4], place[5], place[6], place[7]]),

@@ -176,7 +176,7 @@ pub(super) fn add_nodes(drive: &Drive, image: &Image, is_incoming: bool, line: &
     let aio = options.get("aio").unwrap_or(image.aio.name());
     let aio = if aio == "native" && !is_direct { "threads" } else { aio };
     // librbd does its own I/O.
-    let aio = Some(aio).filter(|_| !matches!(image.access, Access::Rbd(_)));
+    let aio = (!matches!(image.access, Access::Rbd(_))).then_some(aio);
     line.add(&key, "-blockdev", file_node(&key, image).maybe("aio", aio).raw(&file));
     let detects_zeroes = !drive.is_read_only && !is_off(options, "detect_zeroes");
     let format =

@@ -114,7 +114,7 @@ fn node_of_socket(socket: u64, sockets: u64, cores: u64, mib: u64) -> Node {
     Node {
         key: "numa".to_owned(),
         mib: mib / sockets + u64::from(socket < mib % sockets),
-        cpus: vec![cpu(socket * cores)..=cpu((socket + 1) * cores - 1)],
+        cpus: std::iter::once(cpu(socket * cores)..=cpu((socket + 1) * cores - 1)).collect(),
         binding: None,
     }
 }

@@ -179,7 +179,7 @@ pub(crate) async fn run_now(guests: &Arc<Guests>, id: JobId, wait: bool) -> Resu
         }
         let (error, has_other_volumes) = {
             let status = driver.status.lock();
-            (Some(status.error.clone()).filter(|_| status.failures > failures), status.has_other_volumes)
+            ((status.failures > failures).then(|| status.error.clone()), status.has_other_volumes)
         };
         let obstacle = match guests.vm(vmid) {
             None => "a resync needs the running VM; start it",

@@ -90,7 +90,7 @@ fn changed_sectors(stat: &str, iostats: &str) -> Option<String> {
     let fields: Vec<&str> = stat.split_whitespace().collect();
     let [written, discarded] = SECTOR_FIELDS.map(|index| fields.get(index));
     let is_counting = iostats.trim() != "0" || written.is_some_and(|sectors| *sectors != "0");
-    Some(format!("{}/{}", written?, discarded?)).filter(|_| is_counting)
+    is_counting.then_some(format!("{}/{}", written?, discarded?))
 }
 
 /// Whether a QEMU of the guest exists, whose writes are not foreign.
@@ -231,7 +231,7 @@ mod tests {
         let (path, other) = (directory.path().join("disk"), directory.path().join("other"));
         fs::write(&path, [1; 512]).unwrap();
         let reading = Reading::settled(&path).unwrap();
-        // The kernel's clock for files advances in ticks.
+        #[expect(clippy::disallowed_methods, reason = "the kernel's clock for files advances in ticks")]
         std::thread::sleep(Duration::from_millis(20));
         fs::read(&path).unwrap();
         assert_eq!(reading.judge(), Verdict::Unchanged);

@@ -265,7 +265,7 @@ impl<S: Read + Write> Nbd<S> {
         while let Reply::Chunk { length, is_last, .. } = self.read_reply()? {
             let payload = self.read_payload(length)?;
             // The context ID, then pairs of length and flags; bit 1 is `NBD_STATE_ZERO`.
-            for extent in payload.get(4..).unwrap_or_default().chunks_exact(8) {
+            for extent in payload.get(4..).unwrap_or_default().as_chunks::<8>().0 {
                 let number = |at: usize| {
                     u32::from_be_bytes([extent[at], extent[at + 1], extent[at + 2], extent[at + 3]])
                 };

@@ -107,7 +107,7 @@ fn apply(
         }
         match &secret {
             Some(("keyring", path)) if key == "keyring" => {
-                secrets.push((path.clone(), Some(value.clone()).filter(|_| !value.is_empty())));
+                secrets.push((path.clone(), (!value.is_empty()).then(|| value.clone())));
             }
             _ if value.contains(char::is_control) => {
                 return invalid("must be one line without control characters");

@@ -122,7 +122,7 @@ impl Link {
     /// Its MTU in bytes on the wire; `None` when not even the minimum size passes.
     #[must_use]
     pub(super) fn mtu(&self) -> Option<u16> {
-        Some(self.mtu).filter(|_| self.mtu_valid)
+        self.mtu_valid.then_some(self.mtu)
     }
 
     /// The MTU to assume, even if it is not valid.

@@ -48,9 +48,9 @@ impl Migration {
         }
         let disks = self.plan.disks.len();
         let mut script = Vec::new();
-        for index in 0..disks {
+        for (index, disk) in self.plan.disks.iter().enumerate() {
             script.push((Side::Source, Command::JobDismiss { job: job_id(index) }));
-            if self.plan.disks[index].is_sent {
+            if disk.is_sent {
                 script.push((Side::Source, Command::BlockdevDel { name: held_node(index) }));
             }
             script.push((Side::Source, Command::BlockdevDel { name: nbd_node(index) }));

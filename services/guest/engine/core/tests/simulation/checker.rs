@@ -36,7 +36,7 @@ impl Checker {
             return world.violations.push(format!("loss: found {:?} instead of {:?}", read(world), self.0));
         };
         let target = match world.vms.get(&GUEST) {
-            Some(vm) => Some(vm.open.clone()).filter(|_| !vm.is_held),
+            Some(vm) => (!vm.is_held).then(|| vm.open.clone()),
             None => world
                 .config(GUEST)
                 .filter(|config| !config.flag("template"))

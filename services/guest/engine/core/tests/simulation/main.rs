@@ -112,7 +112,8 @@ impl Run {
             };
             let again = if let Command::Destroy(vmid) = command { Command::Restore(vmid) } else { command };
             for command in [again, COMMANDS[draw(COMMANDS.len())], COMMANDS[draw(COMMANDS.len())]] {
-                self.world.wake_at = Some(self.world.time + draw(12) as u32).filter(|_| draw(3) > 0);
+                let at = self.world.time + draw(12) as u32;
+                self.world.wake_at = (draw(3) > 0).then_some(at);
                 self.command(node, command);
             }
         }
