@@ -169,7 +169,7 @@ async fn what_a_node_wrote_that_nobody_heard_is_kept_aside_and_counted() {
     if !split(&lab).await {
         return;
     }
-    // A partition on loopback leaves the gateways connected.
+    // A partition on loopback leaves the gateways connected. These hang without configd, which rules out nothing.
     let rejected = cli::pvecm(minority, &["expected", "1"]).await;
     assert!(rejected.err.starts_with("error[NODE_ANSWERS]"), "{rejected:?}");
     for node in majority {

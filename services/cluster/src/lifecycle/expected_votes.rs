@@ -93,12 +93,12 @@ fn only_shortens(status: &QuorumStatus, votes: u32, lifetime: Duration, now: Sys
     active.expected_votes == votes && !lifetime.is_zero() && lifetime <= left
 }
 
-/// Rejects the override if a missing node answers and has quorum.
+/// Rejects the override if a missing node answers and may have quorum.
 async fn require_no_rival(node: &LocalNode, what: &str, status: &QuorumStatus) -> Result<()> {
     let rival = probe::find(&node.store, &node.root, &missing(status), Evidence::Quorate).await;
     let Some(Witness { node: name, address }) = rival else { return Ok(()) };
     let message = format!(
-        "{what}: node '{name}' answers at {address} and has quorum, so guests could run twice; {NOTHING_CHANGED}; \
+        "{what}: node '{name}' answers at {address} and may have quorum, so guests could run twice; {NOTHING_CHANGED}; \
          work on that node and repair the ring's network, or power off all missing nodes"
     );
     Err(Error::new(Code::FailedPrecondition, Reason::NodeAnswers, message).with_all([("node", name)]))

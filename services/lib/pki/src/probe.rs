@@ -6,10 +6,14 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use corosync_conf::Node;
 use quorate_client::ConfigStore;
-use quorate_daemon::{Root, client::deadline, telemetry::chain};
+use quorate_daemon::{Root, telemetry::chain};
 use quorate_proto::quorum::v1::{GetStatusRequest, quorum_service_client::QuorumServiceClient};
 use rustls::ClientConfig;
-use tokio::{task::JoinSet, time::timeout};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, timeout_at},
+};
+use tonic::Code;
 
 use crate::{
     ca::CertificateFacts,
@@ -25,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub enum Evidence {
     /// The node answers.
     Running,
-    /// The node answers, and reports that it has quorum.
+    /// The node answers, and does not rule out that it has quorum. A gateway that hangs or rejects this node rules out nothing.
     Quorate,
 }
 
@@ -50,14 +54,11 @@ pub async fn find(store: &ConfigStore, root: &Root, names: &[String], evidence: 
             asked.spawn(ask(Witness { node: node.name.to_string(), address }, config.clone(), evidence));
         }
     }
-    let first = async {
-        loop {
-            if let Ok(Some(witness)) = asked.join_next().await? {
-                return Some(witness);
-            }
+    loop {
+        if let Ok(Some(witness)) = asked.join_next().await? {
+            return Some(witness);
         }
-    };
-    timeout(TIMEOUT, first).await.ok()?
+    }
 }
 
 fn client_config(root: &Root) -> Result<Arc<ClientConfig>, String> {
@@ -72,6 +73,7 @@ fn addresses(published: Option<String>, node: &Node) -> BTreeSet<String> {
 }
 
 async fn ask(witness: Witness, config: Arc<ClientConfig>, evidence: Evidence) -> Option<Witness> {
+    let end = Instant::now() + TIMEOUT;
     let stream = peer::dial(&witness.address, config.clone(), TIMEOUT).await.ok()?;
     // Another member may have taken over the address.
     let facts = CertificateFacts::from_der(stream.get_ref().1.peer_certificates()?.first()?).ok()?;
@@ -82,8 +84,13 @@ async fn ask(witness: Witness, config: Arc<ClientConfig>, evidence: Evidence) ->
         return Some(witness);
     }
     let mut quorum = QuorumServiceClient::new(peer::channel(stream, &witness.address, config, TIMEOUT));
-    let status = quorum.get_status(deadline(GetStatusRequest {}, TIMEOUT)).await.ok()?.into_inner().status?;
-    status.quorate.then_some(witness)
+    let may_be_quorate = match timeout_at(end, quorum.get_status(GetStatusRequest {})).await {
+        Ok(Ok(response)) => response.into_inner().status.is_none_or(|status| status.quorate),
+        // Without quorumd, a node has no quorum.
+        Ok(Err(status)) => status.code() != Code::Unavailable,
+        Err(_) => true,
+    };
+    may_be_quorate.then_some(witness)
 }
 
 #[cfg(test)]
