@@ -26,8 +26,9 @@ fn may_restrict(line: &str) -> bool {
         words.any(|word| known.iter().any(|known| is_near(known, word)))
     };
     let is_restrictive = has(&["DROP", "REJECT", "DENY", "BLOCK", "GROUP"]);
-    !line.starts_with('|')
-        && (is_restrictive || direction(line).is_some() && !has(&["ACCEPT", "ALLOW", "PERMIT"]))
+    // A lost blank joins the action to the direction.
+    let is_rule = direction(line).is_some() || head.contains("DROP") || head.contains("REJECT");
+    !line.starts_with('|') && (is_restrictive || is_rule && !has(&["ACCEPT", "ALLOW", "PERMIT"]))
 }
 
 /// The substitutes of an invalid line; none if it can only have admitted traffic.
