@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn the_gateway_and_every_link_are_asked_once() {
-        let text = "totem {\n version: 2\n cluster_name: lab\n}\nnodelist {\n node {\n name: hp2\n nodeid: 2\n \
+        let text = "totem {\n version: 2\n cluster_name: lab\n secauth: on\n}\nquorum {\n provider: corosync_votequorum\n}\n\
+                    nodelist {\n node {\n name: hp2\n nodeid: 2\n \
                     ring0_addr: 10.0.0.2\n ring1_addr: fd00::2\n }\n}\n";
         let conf = ClusterConf::parse(text).unwrap();
         let of = |published: &str| Vec::from_iter(addresses(Some(published.to_owned()), &conf.nodes[0]));
