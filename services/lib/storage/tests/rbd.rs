@@ -166,12 +166,18 @@ fn fencing_blocklists_the_writer_of_an_image() {
         // Each line has an address and the time of its expiry, which begins with the year.
         let expiry = || {
             let list = ceph.ceph(&["osd", "blocklist", "ls"]);
-            let time = list.lines().find_map(|line| line.strip_prefix(&format!("{} ", fenced[0]))).unwrap();
-            time[..4].parse::<u32>().unwrap()
+            let time = list.lines().find_map(|line| line.strip_prefix(&format!("{} ", fenced[0])))?;
+            time[..4].parse::<u64>().ok()
         };
-        let fenced_until = expiry();
-        assert!(plugin.release_writer(&disk, &fenced[0]).unwrap());
-        assert!(fenced_until >= expiry() + 9, "{blocklist}");
+        let year = 1970 + std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / (366 * 86_400);
+        assert!(expiry() >= Some(year + 9), "{blocklist}");
+        // Only a user with more than the RBD profile can remove it.
+        for (capability, stays) in [("profile rbd", true), ("allow *", false)] {
+            ceph.ceph(&["auth", "caps", "client.quorate", "mon", capability, "osd", "profile rbd"]);
+            assert!(plugin.release_writer(&disk, &fenced[0]).unwrap());
+            assert_eq!(expiry().is_some(), stays, "{capability}");
+        }
+        ceph.ceph(&["auth", "caps", "client.quorate", "mon", "profile rbd", "osd", "profile rbd"]);
     }
     qemu_io(&image, "write -P 8 0 4k");
 }

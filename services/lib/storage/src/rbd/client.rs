@@ -155,11 +155,23 @@ impl Client {
         self.parse(&output.stdout)
     }
 
-    /// Has Ceph reject the client with this address for so many seconds from now. That replaces the expiry of an existing entry.
+    /// Has Ceph reject the client with this address for so many seconds from now. An existing entry keeps its expiry.
     pub(super) fn blocklist(&self, subject: impl Display, address: &str, seconds: &str) -> Result<(), Error> {
         let output =
             self.tool("ceph").args(&["osd", "blocklist", "add"]).value(address).value(seconds).output()?;
         if output.status.success() { Ok(()) } else { Err(Error::failed(subject, output.message())) }
+    }
+
+    /// Removes an address from the blocklist, if it is there. Returns `false` if the user may not, as with only `profile rbd`.
+    pub(super) fn unblocklist(&self, subject: impl Display, address: &str) -> Result<bool, Error> {
+        /// `EACCES`, with which `ceph` exits.
+        const DENIED: i32 = 13;
+        let output = self.tool("ceph").args(&["osd", "blocklist", "rm"]).value(address).output()?;
+        match output.status.code() {
+            Some(0) => Ok(true),
+            Some(DENIED) => Ok(false),
+            _ => Err(Error::failed(subject, output.message())),
+        }
     }
 
     pub(super) fn parse(&self, json: &str) -> Result<Value, Error> {

@@ -18,8 +18,6 @@ const KERNEL_COOKIES: u64 = 0xffff_0000_0000_0000;
 /// The lifetime of a blocklist entry in seconds: ten years. A node that is cut off never learns of its entry, and sends its pending
 /// writes whenever it returns.
 const FENCE_SECONDS: &str = "315360000";
-/// The lifetime that is left to the entry of a client that is gone. It outlasts the data in that client's closed sockets.
-const RELEASE_SECONDS: &str = "3600";
 
 /// A client that can write to an image. One that has opened it read-only has neither a lock nor a watch.
 #[derive(Debug)]
@@ -74,14 +72,17 @@ impl Rbd {
         Ok(true)
     }
 
-    /// Lets the entry of a former client of this host expire, unless the kernel may still have that client. `profile rbd` does
-    /// not permit removing an entry.
-    pub(super) fn shorten_entry(&self, volume: &VolumeId, address: &str) -> Result<bool, Error> {
+    /// Removes the entry of a former client of this host, unless the kernel may still have that client. An entry that the Ceph
+    /// user may not remove stays, which is harmless.
+    pub(super) fn remove_entry(&self, volume: &VolumeId, address: &str) -> Result<bool, Error> {
         let nonce = |address: &str| address.rsplit('/').next().map(str::to_owned);
         if self.local_addresses(volume)?.iter().any(|local| nonce(local) == nonce(address)) {
             return Ok(false);
         }
-        self.client.blocklist(volume, address, RELEASE_SECONDS).map(|()| true)
+        if !self.client.unblocklist(volume, address)? {
+            tracing::info!(%volume, address, "this Ceph user may not remove an obsolete blocklist entry; 'ceph osd blocklist rm' does");
+        }
+        Ok(true)
     }
 
     /// Whether a takeover would blocklist this host's mapping of an image. Without the exclusive lock, Ceph forgets a client

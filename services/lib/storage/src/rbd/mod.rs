@@ -194,7 +194,7 @@ impl Plugin for Rbd {
     }
 
     fn release_writer(&self, volume: &VolumeId, address: &str) -> Result<bool, Error> {
-        self.shorten_entry(volume, address)
+        self.remove_entry(volume, address)
     }
 
     fn can_be_fenced(&self, volume: &VolumeId) -> Result<bool, Error> {
