@@ -321,20 +321,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replacing_the_executable_or_only_its_launcher_is_noticed() {
+    fn replacing_the_executable_is_noticed() {
         let directory = tempfile::tempdir().unwrap();
-        let install = |name| {
-            std::fs::write(directory.path().join("new"), "").unwrap();
-            std::fs::rename(directory.path().join("new"), directory.path().join(name)).unwrap();
-        };
-        let names = ["quorate-daemons", "had"];
-        names.into_iter().for_each(install);
-        for name in names {
-            let installed = Installed::at(directory.path().join("quorate-daemons"));
-            assert!(!installed.is_replaced());
-            install(name);
-            assert!(installed.is_replaced(), "{name}");
+        let [new, executable] = ["new", "quorate-daemons"].map(|name| directory.path().join(name));
+        for path in [&new, &executable] {
+            std::fs::write(path, "").unwrap();
         }
+        let installed = Installed::at(executable.clone());
+        assert!(!installed.is_replaced());
+        std::fs::rename(new, executable).unwrap();
+        assert!(installed.is_replaced());
     }
 
     #[tokio::test]

@@ -61,6 +61,8 @@ fn a_guest_runs_through_an_outage_and_a_fence_of_the_other_guests() {
     let (mut agent, mut files) = lab(Duration::ZERO);
     let outputs = agent.round(101 * S, &files, &running(), 0);
     renewed(&mut agent, &mut files, &outputs);
+    // Those of the first round, which had no lease yet.
+    agent.take_events();
     let stored = files.agent("hp1").unwrap().0.clone();
     let fence =
         AgentStatus { state: AgentState::Fenced, guarded: [].into(), unfenced: [sid()].into(), ..stored };
@@ -75,6 +77,7 @@ fn a_guest_runs_through_an_outage_and_a_fence_of_the_other_guests() {
     let outputs = agent.round(130 * S, &files, &running(), 0);
     let lease = renewed(&mut agent, &mut files, &outputs);
     assert_eq!((lease.epoch, lease.verdict(sid(), 1, 130 * S)), (2, Verdict::Run(DEFERRED_LEASE)));
+    agent.round(131 * S, &files, &running(), 0);
     assert_eq!(agent.take_events(), BTreeMap::new());
 }
 
