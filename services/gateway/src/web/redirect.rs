@@ -71,7 +71,7 @@ mod tests {
 
     fn redirect(method: &str, target: &str, hosts: &[&str]) -> Option<String> {
         let request = http::Request::builder().method(method).uri(target);
-        let request = hosts.iter().fold(request, |request, host| request.header("host", *host));
+        let request = hosts.iter().fold(request, |request, host| request.header("host", host.as_bytes()));
         let response = respond(&request.body(()).unwrap().into_parts().0, "[fd00::1]:8006".parse().unwrap());
         let location = response.headers().get("location").map(|value| value.to_str().unwrap().to_owned());
         assert_eq!(response.status().as_u16(), if location.is_some() { 301 } else { 400 });
