@@ -349,6 +349,7 @@ pub static DATA: &[DataFile] = &[
     ),
     data("priv/quorate/conflicts", "which conflict copies were restored or dismissed"),
     data("priv/quorate/jobs", "state of the backup jobs"),
+    data("priv/quorate/jobs/created", "when each VMID was last given to a new guest"),
     data("priv/quorate/operations", "unfinished guest operations"),
     data("priv/quorate/replication", "state of the replication jobs"),
     data("priv/quorate/update.json", "state of the rolling update"),
