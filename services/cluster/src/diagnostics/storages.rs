@@ -81,6 +81,7 @@ pub(super) async fn volumes(node: &LocalNode) -> Result<RescanVolumesResponse> {
 pub(super) fn needs_recheck(scan: &RescanVolumesResponse) -> bool {
     !scan.strays.is_empty()
         || !scan.missing.is_empty()
+        || !scan.unarchived.is_empty()
         || scan.problems.iter().any(|problem| !problem.starts_with(TOO_SLOW))
 }
 

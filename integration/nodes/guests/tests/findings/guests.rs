@@ -55,6 +55,16 @@ const GUESTS: &[Row<'_>] = &[
         remedy: &[Manual("bring the volumes back", "mv -T lost var/lib/vz/images/109")],
     },
     Row {
+        id: "VOLUME_NOT_ARCHIVED",
+        reason: "container 201 lacks mp0",
+        node: 2,
+        fault: "mkdir -p old/etc/vzdump var/lib/vz/dump
+                echo 'mp0: local:201/vm-201-disk-1.raw,mp=/data' >old/etc/vzdump/pct.conf
+                tar -C old -cf var/lib/vz/dump/vzdump-lxc-201-2020_01_01-00_00_00.tar ./etc/vzdump/pct.conf
+                pct set 201 --mp0 local:0.016,mp=/data",
+        remedy: &[Printed("vzdump")],
+    },
+    Row {
         id: "EFI_TYPE_OBSOLETE",
         reason: "VM 106",
         node: 1,
