@@ -327,7 +327,14 @@ async fn pack(lab: &Lab, transcript: &Transcript, secrets: &[Vec<u8>], fixture: 
         members.extend(files.filter(|path| !left_out.contains(path) && !is_unused(path)));
     }
     relocate(&members, &dir.to_string_lossy(), PLAYGROUND);
-    members.iter().for_each(|member| assert_clean(member, lab, secrets));
+    for member in &members {
+        if member.to_string_lossy().contains("/configd/tree/") {
+            // The store's history has the records of finished backups, which name their temporary files.
+            assert_eq!(find(member, secrets, &["PRIVATE KEY".as_bytes()]), None, "in {}", member.display());
+        } else {
+            assert_clean(member, lab, secrets);
+        }
+    }
     let mut tar = Command::new("tar");
     tar.current_dir(dir).args(["--sparse", "--numeric-owner", "-I", "zstd -19 --long", "-cf"]).arg(fixture);
     host(tar.args(members.iter().map(|member| member.strip_prefix(dir).expect("below the playground"))));

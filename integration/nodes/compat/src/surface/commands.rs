@@ -64,7 +64,13 @@ impl Programs {
                 assert!(self.accepts(&command, item), "{command} does not accept {item}");
                 help.items.insert(item.to_owned());
             }
-            pending.extend(help.subcommands.iter().map(|name| format!("{command} {name}")));
+            // `help` prints the help of its parent, with the same subcommands.
+            pending.extend(
+                help.subcommands
+                    .iter()
+                    .filter(|name| *name != "help")
+                    .map(|name| format!("{command} {name}")),
+            );
             surface.add(&command, help.items);
         }
         surface
