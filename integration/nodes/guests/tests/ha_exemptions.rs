@@ -438,7 +438,11 @@ async fn long_a_node_arms_softdog_for_a_vm_without_locks_and_only_that_vm_waits_
     }
     let lab = Lab::cluster_apart(3).await;
     let (other, node) = (lab.node(1), lab.node(3));
-    fs::create_dir_all(node.root().as_path().join("var/lib/vz")).unwrap();
+    let disks = |node: &Node| node.root().as_path().join("var/lib/vz");
+    fs::create_dir_all(disks(node)).unwrap();
+    for number in [1, 2] {
+        symlink(disks(node), disks(lab.node(number))).unwrap();
+    }
     cli::put(node, "storage.cfg", SHARED).await;
     add_false_softdog(node).await;
     protect(node).await;
