@@ -16,7 +16,7 @@ use playground::Node;
 
 /// Logs its arguments, and fails in the phase for which a file exists.
 const HOOK: &str = "#!/bin/sh\ncd \"$QUORATE_ROOT\"\necho $1$3 >>phases\n\
-    [ $1 != backup-end ] || echo \"$2 $VMTYPE $STOREID $(head -c 3 \"$TARGET\")\"\n[ ! -e fail-$1 ]\n";
+    [ $1 != backup-end ] || echo \"$2 $VMTYPE $STOREID $(zstd -dc \"$TARGET\" | head -c 3)\"\n[ ! -e fail-$1 ]\n";
 
 fn path(node: &Node, name: &str) -> PathBuf {
     node.root().as_path().join(name)
