@@ -1,7 +1,9 @@
 //! A rolling upgrade from the previous release to the current programs, under writes and with running guests.
 
 use cluster_tests::{
-    Lab, wait,
+    Lab, cli,
+    findings::{clears, is_listed},
+    wait,
     writer::{self, Writer},
 };
 use compat_tests::{
@@ -193,4 +195,20 @@ async fn a_synchronous_replica_stays_current_while_its_two_nodes_are_upgraded() 
         assert_eq!(pid(primary, "100").await, qemu);
         assert!(replication::has_data(lab.node(2), 100));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: builds the programs of the previous release"]
+async fn an_old_member_is_a_finding_until_it_is_upgraded() {
+    let lab = Lab::stopped(&Setup { nodes: 2, ..Setup::default() }, &Release::previous().programs()).await;
+    let [observer, upgraded] = [2, 1].map(|number| lab.node(number).with_bin_dir(&current_programs()));
+    for node in [lab.node(1), &observer] {
+        node.start().await.expect("the daemons start");
+    }
+    cli::done(lab.node(1), &["create", "lab"]).await;
+    lab.join(&observer).await;
+    is_listed(&observer, "VERSION_DIFFERS", "(hp1)").await;
+    lab.node(1).stop().await.expect("the node runs");
+    upgraded.start().await.expect("the daemons start");
+    clears(&observer, "VERSION_DIFFERS", "").await;
 }

@@ -152,6 +152,9 @@ async fn a_released_replica_is_continued_and_promoted_with_its_data() {
     let transcript = unpack(&Release::previous(), state::REPLICATED, &lab, 1);
     let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
     give_ring_key(&lab).await;
+    for (node, vmid) in [(first, 100), (first, 101), (second, 100), (second, 101)] {
+        replication::restamp(node, vmid);
+    }
     nodes::start(&lab).await;
     lab.settled(&lab.all()).await;
     assert_as_recorded(&transcript, &lab).await;

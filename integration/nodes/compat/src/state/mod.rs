@@ -52,7 +52,6 @@ fn relocate(files: &[PathBuf], from: &str, to: &str) {
             "/transfers/",
             "/operations/",
             "/receipts/",
-            "/replication/",
             "/findings.json",
             "/notifications/",
             "/transcript.json",

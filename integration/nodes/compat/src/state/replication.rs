@@ -1,6 +1,10 @@
 //! A synchronously replicated VM with known data.
 
-use std::{fs, os::unix::fs::FileExt as _};
+use std::{
+    fs,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
+    time::UNIX_EPOCH,
+};
 
 use cluster_tests::wait;
 use playground::Node;
@@ -32,6 +36,19 @@ pub async fn until_current(node: &Node, vmid: u32) {
         if said.out.split_whitespace().any(|word| word == "OK") { Ok(()) } else { Err(format!("{said:?}")) }
     })
     .await;
+}
+
+/// Points an unpacked stamp at the unpacked disk. It identifies a file by its inode and birth time, which no archive preserves.
+pub fn restamp(node: &Node, vmid: u32) {
+    let disk = fs::metadata(nodes::disk(node, vmid, 0)).expect("the node has a copy");
+    let born = disk.created().expect("a birth time").duration_since(UNIX_EPOCH).expect("a later time");
+    let path = nodes::path(node, &format!("var/lib/quorate/guestd/replication/{vmid}/sync/stamp.json"));
+    let text = fs::read_to_string(&path).expect("a stamp");
+    let stamp: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+    let recorded =
+        stamp["volumes"][format!("local:{vmid}/vm-{vmid}-disk-0.raw")].as_str().expect("an identity");
+    fs::write(path, text.replace(recorded, &format!("{}-{}", disk.ino(), born.as_nanos())))
+        .expect("a writable stamp");
 }
 
 /// Whether a node's copy of the VM's disk has the data.
