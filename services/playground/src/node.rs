@@ -159,6 +159,7 @@ impl Node {
     fn write_settings(&self) -> Result<(), Error> {
         let dir = self.root.config_dir();
         fs::create_dir_all(&dir).map_err(Error::file("create", dir))?;
+        crate::playground::allow_search(self.root.as_path())?;
         let path = self.root.node_toml();
         // `pvecm rename` and `pvecm readdress` edit the file.
         if path.exists() {

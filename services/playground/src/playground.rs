@@ -292,9 +292,17 @@ pub fn bin_dir() -> Result<PathBuf, Error> {
 /// Creates a directory and those that it lies in; what was missing, the innermost first.
 fn create_dirs(dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let missing = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists());
-    let missing = missing.map(Path::to_owned).collect();
+    let missing: Vec<PathBuf> = missing.map(Path::to_owned).collect();
     fs::create_dir_all(dir).map_err(Error::file("create", dir))?;
+    missing.iter().try_for_each(|dir| allow_search(dir))?;
     Ok(missing)
+}
+
+/// Lets the users of unprivileged containers pass through a directory, whatever the umask.
+pub(crate) fn allow_search(dir: &Path) -> Result<(), Error> {
+    use std::os::unix::fs::PermissionsExt as _;
+    let mode = fs::metadata(dir).map_err(Error::file("read", dir))?.permissions().mode();
+    fs::set_permissions(dir, fs::Permissions::from_mode(mode | 0o001)).map_err(Error::file("change", dir))
 }
 
 /// Waits for all at once; the first error, in order, counts. They are no tasks: when this future is dropped, none of

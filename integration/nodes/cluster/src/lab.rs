@@ -177,7 +177,11 @@ impl Lab {
 
 fn directory() -> PathBuf {
     let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir();
-    dir.expect("the directory for temporary files can be used").keep()
+    let dir = dir.expect("the directory for temporary files can be used").keep();
+    // The users of unprivileged containers pass through it, whatever the umask.
+    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    std::fs::set_permissions(&dir, mode).expect("the directory is ours");
+    dir
 }
 
 impl Drop for Lab {
