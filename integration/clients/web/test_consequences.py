@@ -51,7 +51,7 @@ class Consequences(Case):
         page.sees("2 of 6 guests")
         page.click("Select all", "checkbox")
         page.click("Migrate")
-        page.sees("Will fail", "ide2", "Included", within=DIALOG)
+        page.sees("Will fail", "only-here.iso", "Included", within=DIALOG)
         page.click("Cancel")
 
         for vmid in (510, 511):
