@@ -5,7 +5,8 @@ import { arithmetic, configured, outlook, votes } from "../state/quorum.js";
 import { onlineNodes } from "../state/resources.js";
 import { route } from "../state/router.js";
 import { handoverUrl, session } from "../state/session.js";
-import { duration, Notice } from "../ui/index.js";
+import { duration } from "../ui/format.js";
+import { Notice } from "../ui/parts.js";
 
 const MAX_LINKS = 4;
 

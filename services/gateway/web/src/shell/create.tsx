@@ -3,7 +3,9 @@ import { can, canSomewhere, mayActAsRoot } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
 import { findGuest, storages } from "../state/resources.js";
 import { route } from "../state/router.js";
-import { Button, openDialog, toast } from "../ui/index.js";
+import { Button } from "../ui/button.js";
+import { openDialog } from "../ui/dialog.js";
+import { toast } from "../ui/toast.js";
 
 /** Whether the user may create a guest anywhere. */
 export const mayCreate = (): boolean => canSomewhere("/vms", "VM.Allocate") || canSomewhere("/pool", "VM.Allocate");

@@ -5,7 +5,9 @@ import { can } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
 import { guests, loaded, nodes, storages } from "../state/resources.js";
 import { href } from "../state/router.js";
-import { Button, Card, Icon } from "../ui/index.js";
+import { Button } from "../ui/button.js";
+import { Icon } from "../ui/icon.js";
+import { Card } from "../ui/parts.js";
 import { AddStorageButton, createContainer, createVm, hasSharedDisks, mayAddStorage, mayCreate } from "./create.js";
 
 function Step(props: { title: string; text: string; done?: boolean; children?: ComponentChildren }) {

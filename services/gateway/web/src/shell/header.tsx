@@ -5,7 +5,11 @@ import { missing, votes } from "../state/quorum.js";
 import { href } from "../state/router.js";
 import { lastUser, logOut, session } from "../state/session.js";
 import { theme } from "../state/theme.js";
-import { Button, count, Icon, Mark, Menu, type MenuItem, Status } from "../ui/index.js";
+import { Button } from "../ui/button.js";
+import { count } from "../ui/format.js";
+import { Icon, Mark } from "../ui/icon.js";
+import { Menu, type MenuItem } from "../ui/menu.js";
+import { Status } from "../ui/parts.js";
 import { createItems } from "./create.js";
 import { openSearch } from "./search.js";
 

@@ -7,7 +7,10 @@ import { useEffect, useErrorBoundary } from "preact/hooks";
 import { route } from "../state/router.js";
 import { session } from "../state/session.js";
 import { printRoute } from "../state/url.js";
-import { Button, Empty, Icon, type IconName, Notice, Tabs } from "../ui/index.js";
+import { Button } from "../ui/button.js";
+import { Icon, type IconName } from "../ui/icon.js";
+import { Notice, Tabs } from "../ui/parts.js";
+import { Empty } from "../ui/states.js";
 import type { Tab } from "./routes.js";
 
 /** What a page shows above its view. */

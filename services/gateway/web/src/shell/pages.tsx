@@ -21,7 +21,10 @@ import {
 } from "../state/resources.js";
 import { href, route } from "../state/router.js";
 import { lastUser, session } from "../state/session.js";
-import { count, ErrorState, Loading, lazy, NodeLink, Status, Tag } from "../ui/index.js";
+import { count } from "../ui/format.js";
+import { NodeLink } from "../ui/links.js";
+import { Status, Tag } from "../ui/parts.js";
+import { ErrorState, Loading, lazy } from "../ui/states.js";
 import { guestIcon } from "./guest-menu.js";
 import { NotFound, Page, TabbedPage, useTitle } from "./page.js";
 import { CLUSTER_TABS, GUEST_TABS, GuestConsole, NODE_TABS, POOL_TABS, STORAGE_TABS } from "./routes.js";

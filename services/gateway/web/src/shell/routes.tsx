@@ -5,7 +5,8 @@ import { can, canAny, canGuest, canSomewhere } from "../state/permissions.js";
 import { type GuestProps, isContainer, type NodeProps, type PoolProps, type StorageProps } from "../state/resources.js";
 import { lazy } from "../ui/states.js";
 import { FirstRun } from "./first-run.js";
-import { GuestList } from "./guest-list.js";
+
+const GuestList = lazy(() => import("./guest-list.js").then((m) => m.GuestList));
 
 /** A tab of a page whose views take the props `P`. */
 export interface Tab<P> {

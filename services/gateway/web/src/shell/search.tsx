@@ -5,7 +5,10 @@ import { useEffect, useMemo, useState } from "preact/hooks";
 
 import { guests, nodes, pools, storages } from "../state/resources.js";
 import { href, navigate } from "../state/router.js";
-import { Dialog, Empty, Icon, openDialog, Status, Tag } from "../ui/index.js";
+import { Dialog, openDialog } from "../ui/dialog.js";
+import { Icon } from "../ui/icon.js";
+import { Status, Tag } from "../ui/parts.js";
+import { Empty } from "../ui/states.js";
 import { createItems } from "./create.js";
 import { type Description, describe } from "./describe.js";
 import { guestFilter } from "./guest-filter.js";

@@ -1,7 +1,8 @@
 // One row of the resource tree.
 import { inMaintenance } from "../state/resources.js";
 import { route } from "../state/router.js";
-import { Badge, Icon, Tag } from "../ui/index.js";
+import { Icon } from "../ui/icon.js";
+import { Badge, Tag } from "../ui/parts.js";
 import { describe } from "./describe.js";
 import { type Item, idOf, type Row } from "./tree-model.js";
 

@@ -3,7 +3,10 @@ import "./tasks.css";
 
 import { preference } from "../state/preferences.js";
 import { href } from "../state/router.js";
-import { Badge, ErrorState, Icon, Loading, lazy, millis, Status, when } from "../ui/index.js";
+import { millis, when } from "../ui/format.js";
+import { Icon } from "../ui/icon.js";
+import { Badge, Status } from "../ui/parts.js";
+import { ErrorState, Loading, lazy } from "../ui/states.js";
 import { taskStatus, taskTitle } from "./describe.js";
 import { activeTasks, isActive, tasks, tasksError, tasksLoaded } from "./store.js";
 

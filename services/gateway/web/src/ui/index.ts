@@ -1,4 +1,4 @@
-// The component kit.
+// The component kit. The modules of the first view import its parts directly, so that forms and tables load later.
 export { Button } from "./button.js";
 export { Dialog, openDialog } from "./dialog.js";
 export * from "./fields.js";
