@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-RRB3UXIZ.js";import"./chunk-NPYIJJBC.js";import"./chunk-ZFRVYDNL.js";import"./chunk-CV3FUO3I.js";import"./chunk-MIIGZ5CW.js";import"./chunk-PMQU3OGF.js";import"./chunk-SR6OAPYY.js";import"./chunk-XSQZ2YQI.js";import"./chunk-DIONJF26.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{b as Permissions,a as mayGrant};
