@@ -99,7 +99,7 @@ fn behalf(caller: &Caller, is_elevated: bool) -> Option<HeaderValue> {
         (false, true) => "administrator",
         (false, false) => "user",
     };
-    HeaderValue::from_str(&format!("{role} {name}")).ok()
+    HeaderValue::from_bytes(format!("{role} {name}").as_bytes()).ok()
 }
 
 impl Peers {

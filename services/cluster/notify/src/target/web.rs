@@ -88,8 +88,9 @@ impl Endpoint {
         let mut request =
             Request::builder().method(self.method.as_str()).uri(url.ok_or_else(|| Error::Url.to_string())?);
         for (name, value) in &self.headers {
-            request = request
-                .header(name, expand("header", value, Escape::None)?.replace(char::is_control, " ").trim());
+            let value = expand("header", value, Escape::None)?.replace(char::is_control, " ");
+            // As a string, it could only be ASCII.
+            request = request.header(name, value.trim().as_bytes());
         }
         let declared = self.headers.iter().find(|(name, _)| name == header::CONTENT_TYPE);
         let compact = self.body.replace(char::is_whitespace, "");
