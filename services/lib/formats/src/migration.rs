@@ -3,6 +3,9 @@
 use quorate_state::{Format, Newer};
 use serde::{Deserialize, Serialize};
 
+/// How the name of a target's NBD export begins if its disk is a device that cannot unmap.
+pub const THICK_EXPORT_PREFIX: &str = "incoming-thick-";
+
 /// The phase of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -2,6 +2,7 @@
 //!
 //! Works with QEMU 7.2 and later. Unknown fields in responses and events are ignored.
 
+use quorate_formats::migration::THICK_EXPORT_PREFIX;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -214,16 +215,20 @@ impl Command {
             Self::ExportAdd { node } => {
                 Some(json!({ "type": "nbd", "id": node, "node-name": node, "name": node, "writable": true }))
             }
-            Self::BlockdevAdd { name, socket, export } => Some(json!({
-                "driver": "nbd",
-                "node-name": name,
-                "server": { "type": "unix", "path": socket },
-                "export": export,
-                // Without it, the source's holes are allocated on the target.
-                "discard": "unmap",
-                // A block device has no holes to report: its zeroes are read as data.
-                "detect-zeroes": "unmap",
-            })),
+            Self::BlockdevAdd { name, socket, export } => {
+                // Without `unmap`, the source's holes are allocated on the target. With it, QEMU first zeroes the target, which
+                // for a thick device takes as long as a copy, and guestd may pause the VM meanwhile.
+                let is_thick = export.starts_with(THICK_EXPORT_PREFIX);
+                Some(json!({
+                    "driver": "nbd",
+                    "node-name": name,
+                    "server": { "type": "unix", "path": socket },
+                    "export": export,
+                    "discard": if is_thick { "ignore" } else { "unmap" },
+                    // A block device has no holes to report: its zeroes are read as data.
+                    "detect-zeroes": if is_thick { "on" } else { "unmap" },
+                }))
+            }
             Self::Mirror { job, device, target } => Some(json!({
                 "job-id": job,
                 "device": device,
@@ -434,6 +439,14 @@ mod tests {
                 let _ = status_of(&value);
                 let _ = Event::read(&text, &value);
             }
+        }
+    }
+
+    #[test]
+    fn only_a_thick_target_is_opened_without_unmap() {
+        for (export, discard) in [("incoming-scsi0", "unmap"), ("incoming-thick-scsi0", "ignore")] {
+            let add = Command::BlockdevAdd { name: "n".into(), socket: "s".into(), export: export.into() };
+            assert_eq!(add.arguments().unwrap()["discard"], discard);
         }
     }
 }

@@ -7,16 +7,19 @@ use std::collections::HashMap;
 
 use guest_core::command_line::firmware::Ovmf;
 use guestd_qemu::{mirror, vm::Vm};
-use quorate_formats::guest::{
-    VmConfig, drive,
-    state_disk::{self, EFI},
-    volume::Format,
+use quorate_formats::{
+    guest::{
+        VmConfig, drive,
+        state_disk::{self, EFI},
+        volume::{Access, Format},
+    },
+    migration::THICK_EXPORT_PREFIX,
 };
 use serde_json::json;
 
 use crate::{error::Error, registry::Guests};
 
-/// Prefix of the nodes' names. The disk's key follows.
+/// Prefix of the nodes' names, and of [`THICK_EXPORT_PREFIX`]. The disk's key follows.
 const PREFIX: &str = "incoming-";
 
 /// Adds the nodes that are needed, and replaces the names in `nodes`. `sizes` has the mirrored disks. Both are by key.
@@ -32,8 +35,11 @@ pub(super) async fn add(
         let (Some(volume), Some(&bytes), Some(node)) = (volume, sizes.get(&key), nodes.get_mut(&key)) else {
             continue;
         };
-        let name = format!("{PREFIX}{key}");
+        let mut name = format!("{PREFIX}{key}");
         if !mirror::add_sink(&guests.volumes, vm, &name, volume, bytes).await? {
+            if guests.volumes.open_volume(volume).await?.1.access == Access::Device {
+                name = format!("{THICK_EXPORT_PREFIX}{key}");
+            }
             let slice = json!({ "driver": "raw", "node-name": name, "file": node, "size": bytes, "discard": "unmap" });
             vm.execute("blockdev-add", slice).await?;
         }
