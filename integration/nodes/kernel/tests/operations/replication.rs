@@ -30,7 +30,7 @@ fn long_ha_recovers_a_vm_from_its_zfs_replica() {
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
 fn long_a_zfs_run_keeps_the_only_copy_of_a_write() {
-    play(3, &["undone"]);
+    play(3, &["undone", "restored"]);
 }
 
 #[test]

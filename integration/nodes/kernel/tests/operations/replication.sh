@@ -247,6 +247,40 @@ undone() {
     on 1 qm stop 110
 }
 
+# A restore of the config store names the node that the guest has left, and has no record. Neither a run nor a start uses the old copy.
+restored() {
+    local disk=vm-111-disk-0 here=nodes/hp1/qemu-server/111.conf there=nodes/hp2/qemu-server/111.conf
+    create_vm 111
+    on 1 pvesr create-local-job 111-0 hp2 --schedule '2099-01-01 00:00'
+    run 1 111-0
+    on 1 pvesr disable 111-0
+    on 1 qm start 111
+    on 1 qm stop 111
+    on 1 pvecm cfg get replication.cfg >job
+    on 1 pvecm cfg mv "$here" "$there"
+    on 2 qm start 111
+    write 2 111 scsi0 8 1M
+    on 2 qm stop 111
+    # Even with compression, this is more than the bookkeeping of ZFS.
+    dd if=/dev/urandom of="$(device 2 $disk)" bs=1M seek=2 count=3 iflag=fullblock conv=fsync status=none
+    zpool sync tank2
+
+    on 1 pvecm cfg mv "$there" "$here"
+    on 1 pvecm cfg put replication.cfg job
+    on 1 pvecm cfg rm priv/quorate/replication/scheduled/111.json
+    on 1 pvesr enable 111-0
+    until_true fails "has newer data" run 1 111-0
+    fails "has newer data" on 1 qm start 111
+    holds 2 $disk 8 1M
+    same "$(names 2 $disk-diverged)" ""
+
+    on 1 pvesr delete 111-0 --force
+    on 1 pvecm cfg mv "$here" "$there"
+    on 2 qm start 111
+    holds 2 $disk 8 1M
+    on 2 qm stop 111
+}
+
 # HA starts a VM from the last run. With two votes, hp2 is a majority by itself.
 recovery() {
     local disk=vm-107-disk-0

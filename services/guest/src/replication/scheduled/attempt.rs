@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::{
     control::log_path,
-    record, removal,
+    owner, record, removal,
     report::Report,
     run::{Transfer, millis},
     target::Target,
@@ -23,8 +23,8 @@ use crate::{error::Error, registry::Guests};
 const POSTPONEMENT: u64 = 5;
 /// A run that is postponed for this many seconds counts as failed.
 const POSTPONEMENT_MAX: u64 = 600;
-/// The seconds until a failed removal is tried again.
-const REMOVAL_RETRY: u64 = 30;
+/// The seconds until a failed removal, or a failed search for the newest copy, is tried again.
+const RETRY: u64 = 30;
 
 /// What a job has to do.
 pub(super) enum Work {
@@ -73,7 +73,7 @@ impl Status {
             self.delay = None;
         }
         // The bound survives a clock that is set back.
-        let until = self.delay.as_ref().map_or(0, |delay| delay.until).min(time + REMOVAL_RETRY);
+        let until = self.delay.as_ref().map_or(0, |delay| delay.until).min(time + RETRY);
         due.map(|due| due.max(until))
     }
 
@@ -99,7 +99,7 @@ pub(super) async fn run(guests: Arc<Guests>, turn: Turn, id: JobId, work: Work) 
                 tracing::info!(%id, error = chain(&error), "cannot delete a replication job yet");
                 let cause =
                     format!("{}; 'pvesr delete {id} --force' deletes it without a cleanup", chain(&error));
-                let pause = if is_postponed(&error) { POSTPONEMENT } else { REMOVAL_RETRY };
+                let pause = if is_postponed(&error) { POSTPONEMENT } else { RETRY };
                 with_status(&guests, id, |status| status.postpone(cause, now() + pause));
             }
         }
@@ -129,7 +129,9 @@ async fn replicate(guests: &Guests, turn: Turn, id: JobId, target: Target) {
     });
     report.log(format!("replicating to node '{node}'"));
     let transfer = Transfer { guests, turn: &turn, target, migration: None, volumes: None, report: &report };
-    let result = transfer.run().await;
+    let checked = turn.run(owner::check_newest(guests, id.vmid)).await;
+    let is_checked = checked.is_ok();
+    let result = if is_checked { transfer.run().await } else { checked };
     drop(turn);
     let may_wait = started.saturating_sub(waits_since) < POSTPONEMENT_MAX;
     let mut is_waiting = may_wait && result.as_ref().is_err_and(is_postponed);
@@ -139,7 +141,8 @@ async fn replicate(guests: &Guests, turn: Turn, id: JobId, target: Target) {
         Err(cause) if is_waiting => report.log(format!("postponed: {cause}")),
         Err(cause) => {
             report.log(format!("failed: {cause}"));
-            is_waiting = record_failure(guests, (id, &node), (started, millis(began)), cause).await.is_err();
+            let run = (started, millis(began));
+            is_waiting = record_failure(guests, (id, &node), run, cause, is_checked).await.is_err();
         }
     }
     save_log(guests, id, &report).await;
@@ -152,22 +155,30 @@ async fn replicate(guests: &Guests, turn: Turn, id: JobId, target: Target) {
                     return status.requests.extend(requests);
                 }
             }
+            // The record has no time from which to schedule the retry.
+            Err(cause) if !is_checked => status.postpone(cause.clone(), now() + RETRY),
             _ => status.delay = None,
         }
         requests.into_iter().for_each(|request| drop(request.send(result.clone())));
     });
 }
 
+/// The time of an attempt vouches for this node's volumes, so it is recorded only if they are known to be the newest copy.
 async fn record_failure(
     guests: &Guests,
     job: (JobId, &str),
     (started, millis): (u64, u64),
     cause: &str,
+    is_checked: bool,
 ) -> Result<(), Error> {
     let is_news = std::sync::atomic::AtomicBool::new(false);
     let recorded = record::update_job(guests, job, |state| {
         is_news.store(state.failures == 0, std::sync::atomic::Ordering::Relaxed);
+        let earlier = state.last_attempt;
         state.fail(started, millis, cause);
+        if !is_checked {
+            state.last_attempt = earlier;
+        }
     });
     recorded.await?;
     if is_news.into_inner() {

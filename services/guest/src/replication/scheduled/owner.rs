@@ -38,23 +38,24 @@ pub(crate) async fn before_start(guests: &Guests, vmid: Vmid) -> Result<(), Erro
     Ok(())
 }
 
-/// Fails if a job has run before, neither its record nor this node knows of that, and its target may have the newer copy. After a
-/// restore of the config store, the guest may have run there last.
-async fn check_newest(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+/// Fails if a job has run before, the record does not know of that, and its target may have the newer copy. After a restore of
+/// the config store, the guest may have run there last. This precedes each run too, and does not need the guest lock.
+pub(super) async fn check_newest(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let mut jobs = match store::jobs(guests, Read::Local).await {
         Err(Error::Replication { .. }) => return Ok(()),
         file => scheduler::jobs_of(&file?.value, vmid),
     };
     jobs.retain(|job| job.removal.is_none());
-    if jobs.is_empty() || guests.is_running(vmid) || takeover::is_noted(guests, vmid).await? {
+    if jobs.is_empty() || guests.is_running(vmid) {
         return Ok(());
     }
     let record = record::read_or_new(guests, vmid, Read::Local).await?.value;
+    // An attempt gets its time only after this check has passed for all jobs, and a takeover chooses the copy for all of them.
+    if record.jobs.values().any(|it| it.last_attempt.is_some() || it.replica.is_some() || it.is_diverged) {
+        return Ok(());
+    }
     for job in &jobs {
-        let (id, state) = (job.id, record.jobs.get(&job.id.number));
-        let is_known =
-            state.is_some_and(|it| it.last_attempt.is_some() || it.replica.is_some() || it.is_diverged);
-        let Some(node) = job.target_from(&guests.node).filter(|_| !is_known) else { continue };
+        let (id, Some(node)) = (job.id, job.target_from(&guests.node)) else { continue };
         let storages = datasets::zfs_storages(guests, vmid).await?;
         let ours = datasets::list(guests, vmid, &storages).await?;
         if ours.iter().all(|volume| volume.times(id).next().is_none()) {
