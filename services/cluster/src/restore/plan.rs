@@ -9,6 +9,7 @@ use quorate_config_backup::{
     paths::{IMPORT_HOLD, is_below, is_runtime_state, vmid},
 };
 use quorate_formats::{
+    guest::creation,
     limits::Limits,
     paths::{HA_RESOURCES, LIMITS_CFG},
 };
@@ -32,11 +33,13 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn contains(&self, path: &str) -> bool {
-        let is_below_prefix =
-            self.also.contains(&path) || self.prefix.as_ref().is_none_or(|prefix| is_below(path, prefix));
         // Removed nodes may still have an earlier ring key.
         let belongs_to_ring = [CONF_PATH, RING_KEY_PATH, DEVICE_CREDENTIALS_PATH].contains(&path);
-        is_below_prefix && (self.corosync_conf || !belongs_to_ring) && !is_runtime_state(path)
+        self.covers(path) && (self.corosync_conf || !belongs_to_ring) && !is_runtime_state(path)
+    }
+
+    fn covers(&self, path: &str) -> bool {
+        self.also.contains(&path) || self.prefix.as_ref().is_none_or(|prefix| is_below(path, prefix))
     }
 }
 
@@ -74,7 +77,16 @@ impl Plan {
             current.keys().filter_map(|path| Some((vmid(path)?, &**path))).collect();
         let mut paths: BTreeMap<&str, &Node> = BTreeMap::new();
         let is_foreign = identity::differs(backup, current);
-        for (path, entry) in backup.iter().filter(|(path, _)| selection.contains(path)) {
+        // A creation record returns only to an unused VMID. An older one would give a guest the backups of its predecessor.
+        let is_lost_record = |path: &str| {
+            is_below(path, creation::DIRECTORY)
+                && selection.covers(path)
+                && !current.contains_key(path)
+                && creation::vmid_of(path).is_some_and(|vmid| !guests.contains_key(&vmid))
+        };
+        for (path, entry) in
+            backup.iter().filter(|(path, _)| selection.contains(path) || is_lost_record(path))
+        {
             if (is_foreign && identity::contains(path))
                 || identity::would_roll_back(path, &entry.node, current)
             {
@@ -241,6 +253,20 @@ mod tests {
         assert_eq!((plan.unchanged, plan.only_in_store, plan.conflicts.len()), (1, 1, 0));
         assert_eq!(plan.changes[0].replaces, 7, "nobody else's write is lost");
         assert_eq!(Plan::of(&current, &current, &Selection::default()).changes, []);
+    }
+
+    #[test]
+    fn a_creation_record_returns_only_to_an_unused_vmid() {
+        let [lost, newer, taken] = [100, 101, 102].map(|vmid| format!("{}/{vmid}.json", creation::DIRECTORY));
+        let backup =
+            snapshot(&[&*lost, &newer, &taken, "priv/quorate/jobs/100.json"].map(|path| (path, Some("1"))));
+        let current = snapshot(&[(&newer, Some("2")), ("nodes/a/lxc/102.conf", Some(""))]);
+        let plan = Plan::of(&backup, &current, &Selection::default());
+        let mut files = steps(&plan);
+        files.retain(|(kind, _)| *kind != ChangeKind::Directory);
+        assert_eq!(files, [(ChangeKind::New, &*lost)]);
+        let others = Selection { prefix: Some("nodes".to_owned()), ..Selection::default() };
+        assert_eq!(Plan::of(&backup, &current, &others).changes, []);
     }
 
     #[test]

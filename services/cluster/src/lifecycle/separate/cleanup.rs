@@ -8,7 +8,7 @@ use corosync_conf::{ClusterConf, DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
 use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::{
     floating_address,
-    guest::lease,
+    guest::{creation, lease},
     paths::{GuestPath, REPLICATION_CFG, TOKEN_CFG},
     ssh_keys::{self, KEY_FILES},
 };
@@ -119,10 +119,8 @@ pub(in crate::lifecycle) async fn remove_stale_secrets(store: &ConfigStore) -> R
     let entries = store.list_recursive("").await?;
     let mut changes = Transaction::default();
     let is_danger = |path: &str| {
-        SECRETS
-            .iter()
-            .chain(&[HIGH_AVAILABILITY, floating_address::PATH])
-            .any(|danger| is_below(path, danger))
+        is_secret(path)
+            || [HIGH_AVAILABILITY, floating_address::PATH].iter().any(|danger| is_below(path, danger))
     };
     descending(entries.iter().map(|entry| entry.path.as_str()).filter(|path| is_danger(path)))
         .for_each(|path| changes.delete(path, None));
@@ -159,9 +157,17 @@ fn gone<'a>(entries: &'a [Entry], own: &str) -> Vec<&'a str> {
         is_others(path, own)
             || lease.is_some_and(|vmid| !guests.contains(vmid))
             || published.iter().any(|file| file == path)
-            || SECRETS.iter().chain(&SHARED).any(|cluster| is_below(path, cluster))
+            || is_secret(path)
+            || SHARED.iter().any(|cluster| is_below(path, cluster))
     };
     descending(entries.iter().map(|entry| entry.path.as_str()).filter(|path| goes(path))).collect()
+}
+
+/// Whether `path` is among the [`SECRETS`]. The guests' creation records are not: they tell a guest's backups and volumes from
+/// those of an earlier guest with its VMID.
+fn is_secret(path: &str) -> bool {
+    let holds_records = is_below(path, creation::DIRECTORY) || is_below(creation::DIRECTORY, path);
+    !holds_records && SECRETS.iter().any(|secret| is_below(path, secret))
 }
 
 fn descending<'a>(paths: impl Iterator<Item = &'a str>) -> impl Iterator<Item = &'a str> {
@@ -236,7 +242,7 @@ mod tests {
             "priv/removed/n9-4",
             "priv/removed",
             "priv/quorate/tokens",
-            "priv/quorate",
+            "priv/quorate/jobs/nightly.json",
             "priv/pve-root-ca.key",
             "priv/lease/101",
             "priv/corosync.key",
@@ -255,6 +261,10 @@ mod tests {
             "priv",
             "priv/lease",
             "priv/lease/100",
+            "priv/quorate",
+            "priv/quorate/jobs",
+            "priv/quorate/jobs/created",
+            "priv/quorate/jobs/created/100.json",
             "priv/shadow.cfg",
             "storage.cfg",
             "hardware.cfg",
