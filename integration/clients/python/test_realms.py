@@ -103,9 +103,11 @@ class Realms(unittest.TestCase):
         (etc / "expired").write_text("expired\nal\n")
         self.fails(self.renew(login), 401)
         self.fails(self.send("GET /version", login=login), 401)
-        # The host has no such account, which a token does not need.
-        self.ok(self.send("GET /version", **token))
+        # PAM rejects the account and the host lacks it, as on a node other than the one where it was locked.
+        self.fails(self.send("GET /version", **token), 401)
         (etc / "expired").write_text("expired\n")
+        self.ok(self.renew(login))
+        self.ok(self.send("GET /version", **token))
         (etc / "shadow").write_text("al:!$6$salt$hash:1:0:99999:7:::\n")
         self.fails(self.renew(login), 401)
         self.fails(self.send("GET /version", **token), 401)

@@ -55,9 +55,9 @@ pub(crate) enum Standing {
     Active,
     /// The provider is down, or cannot be queried without the user.
     Unverified,
-    /// It cannot log in, but is not locked: this host lacks it, or its password has expired. API tokens need neither.
+    /// It cannot log in, but is not locked: its password has expired, which API tokens do not need.
     NoLogin,
-    /// It is locked or has expired, or was deleted from its directory.
+    /// It is locked or has expired, or its directory or this host lacks it.
     Locked,
 }
 

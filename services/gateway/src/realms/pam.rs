@@ -8,7 +8,6 @@ use std::{
 use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
-    unistd::User,
 };
 use nonstick::{
     AuthnFlags, ConversationAdapter, ErrorCode, PamShared as _, Transaction, TransactionBuilder,
@@ -74,12 +73,29 @@ pub(super) fn verify(name: &str, password: String, remote_host: &str) -> Result<
 
 /// Runs the `account` stack alone.
 pub(super) fn standing(name: &str, remote_host: &str) -> Result<Standing, Failure> {
-    Ok(match start(name, String::new(), remote_host)?.account_management(AuthnFlags::empty()) {
+    Ok(standing_of(start(name, String::new(), remote_host)?.account_management(AuthnFlags::empty())))
+}
+
+/// An account that this host lacks counts as locked, because it may be locked on the hosts that have it.
+fn standing_of(verdict: nonstick::Result<()>) -> Standing {
+    match verdict {
         Ok(()) => Standing::Active,
         Err(ErrorCode::AuthInfoUnavailable) => Standing::Unverified,
         Err(ErrorCode::NewAuthTokRequired) => Standing::NoLogin,
-        // Debian's stack reports an unknown user like an expired one.
-        Err(_) if matches!(User::from_name(name), Ok(None)) => Standing::NoLogin,
         Err(_) => Standing::Locked,
-    })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_account_is_locked_and_one_with_an_expired_password_is_not() {
+        // Debian's stack reports an unknown user as an authentication error.
+        for error in [ErrorCode::UserUnknown, ErrorCode::AuthenticationError, ErrorCode::AccountExpired] {
+            assert_eq!(standing_of(Err(error)), Standing::Locked);
+        }
+        assert_eq!(standing_of(Err(ErrorCode::NewAuthTokRequired)), Standing::NoLogin);
+    }
 }
