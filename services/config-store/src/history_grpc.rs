@@ -91,9 +91,17 @@ impl HistoryService for HistoryGrpc {
             return Err(Error::NoHistory { path }.into());
         }
         // The file may have been private under an earlier name.
-        let versions = versions.iter().filter(|version| access.sees(&version.path));
-        let versions = versions.map(|version| redacted(version, access)).collect();
-        Ok(Response::new(ListVersionsResponse { versions }))
+        let mut shown = Vec::new();
+        for version in versions.iter().filter(|version| access.sees(&version.path)) {
+            let content = match version.content {
+                Some(kept) if access == Access::Public => {
+                    self.replica.kept_content(version.inode, kept).await?
+                }
+                _ => None,
+            };
+            shown.push(redacted(version, content.as_ref(), access));
+        }
+        Ok(Response::new(ListVersionsResponse { versions: shown }))
     }
 
     async fn get_version(
@@ -117,8 +125,8 @@ impl HistoryService for HistoryGrpc {
             None => None,
         };
         let content = content.ok_or(Error::VersionNotKept { path, version: found.version })?;
-        let content = access.content(&found.path, content);
-        Ok(Response::new(GetVersionResponse { version: Some(redacted(&found, access)), content }))
+        let version = Some(redacted(&found, Some(&content), access));
+        Ok(Response::new(GetVersionResponse { version, content: access.content(&found.path, content) }))
     }
 
     async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
@@ -193,16 +201,25 @@ impl HistoryService for HistoryGrpc {
     }
 }
 
-/// Converts a version, and omits the other path of a rename if the caller may not see it.
+/// Converts a version, and omits the other path of a rename if the caller may not see it. Also omits the hash, with which a
+/// masked secret could be guessed offline, unless the caller may read all of the stored `content`.
 fn redacted(
     version: &config_store_core::FileVersion,
+    content: Option<&Bytes>,
     access: Access,
 ) -> quorate_proto::config::v1::FileVersion {
     let mut redacted = convert::version(version);
     if version.other.as_ref().is_some_and(|other| !access.sees(other)) {
         redacted.other_path.clear();
     }
+    if !reads_unmasked(access, &version.path, content) {
+        redacted.sha256.clear();
+    }
     redacted
+}
+
+fn reads_unmasked(access: Access, path: &ConfigPath, content: Option<&Bytes>) -> bool {
+    access == Access::Full || content.is_some_and(|content| access.content(path, content.clone()) == *content)
 }
 
 /// Paths and inodes of a whole tree, each directory before its entries.
@@ -289,5 +306,16 @@ mod tests {
                 assert!(found[..at].iter().any(|before| before == parent), "{found:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_session_gets_the_hash_only_of_a_file_without_a_secret() {
+        let path = "nodes/a/qemu-server/100.conf".parse().expect("a path");
+        let (secret, plain) = (Bytes::from("cipassword: a\n"), Bytes::from("cores: 2\n"));
+        let shown = |access| {
+            [Some(&secret), Some(&plain), None].map(|content| reads_unmasked(access, &path, content))
+        };
+        assert_eq!(shown(Access::Public), [false, true, false]);
+        assert_eq!(shown(Access::Full), [true; 3]);
     }
 }

@@ -32,7 +32,7 @@ use crate::{
     ops::{
         cloud_init,
         configure::{
-            change::{apply_changes, check_changes, digest, keeping_volumes, revert_pending},
+            change::{apply_changes, check_changes, keeping_volumes, revert_pending},
             container::resolve_container_value,
             vm::resolve_value,
         },
@@ -120,7 +120,7 @@ pub(crate) async fn set_offline_config(
     if let Some(key) = entries.iter().filter(|it| needs_owner(it)).map(|it| &it.key).chain(removed).next() {
         return Err(guest.unreachable(&format!("change {key} of")));
     }
-    if !request.digest.is_empty() && request.digest != digest(&loaded.text) {
+    if !request.digest.is_empty() && request.digest != loaded.digest() {
         return Err(Error::DigestMismatch(vmid.get()));
     }
     check_lock(vmid, &loaded.config, request.skip_lock)?;
@@ -153,9 +153,9 @@ pub(crate) async fn set_offline_config(
     cloud_init::complete(vmid, &mut config, entries)?;
     quorate_formats::guest::cloud_init::pending::record(&loaded.config, &mut config);
     let text = config.to_string();
-    let (digest, pending) = (digest(text.as_bytes()), config.pending_keys());
-    transaction.put(guest.path(), text, Some(loaded.version));
+    transaction.put(guest.path(), text.clone(), Some(loaded.version));
     commit_offline(guests, vmid, transaction).await?;
+    let (digest, pending) = (guests.written_digest(&guest.path(), &text).await, config.pending_keys());
     let mut warnings = settings::warnings_of(loaded.kind, entries);
     if may_run && !pending.is_empty() {
         warnings.push(format!(

@@ -11,6 +11,7 @@
 
 pub(crate) mod config;
 pub(crate) mod creation;
+mod digest;
 pub(crate) mod lease;
 pub(crate) mod members;
 pub(crate) mod outages;

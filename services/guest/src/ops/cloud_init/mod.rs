@@ -32,11 +32,7 @@ use crate::{
     engine::Operation,
     error::{Error, HostError, VmError, VolumeError},
     ops::{
-        configure::{
-            change::{ConfigUpdate, digest},
-            password,
-            resolver::host_resolver,
-        },
+        configure::{change::ConfigUpdate, password, resolver::host_resolver},
         restore::vm::storage_for,
     },
     registry::{Guests, config::check_lock},
@@ -190,10 +186,10 @@ pub(crate) async fn hot_plug_cloud_init(
         let mut loaded = guests.load_latest_vm_config(vmid).await?;
         if values::hot_plugs(loaded.config.get("hotplug"), "cloudinit") && pending::any(&loaded.config) {
             replace_cloud_init_medium(guests, vmid, &mut loaded.config).await?;
-            let text = loaded.config.to_string();
-            let new_digest = digest(text.as_bytes());
-            guests.save_config(vmid, &loaded, text).await?;
-            update.digest = new_digest;
+            guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;
+            update.digest = guests
+                .written_digest(&guests.config_path(loaded.kind, vmid), &loaded.config.to_string())
+                .await;
         }
         Ok::<(), Error>(())
     };

@@ -148,7 +148,7 @@ pub(crate) async fn change_config(
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
     check_changes(&loaded, entries, delete, revert)?;
-    if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
+    if !expected_digest.is_empty() && expected_digest != loaded.digest() {
         return Err(Error::DigestMismatch(vmid.get()));
     }
     check_lock(vmid, &loaded.config, skip_lock)?;
@@ -186,10 +186,11 @@ pub(crate) async fn change_config(
     warnings.extend(boot_disk::preserve(&before, &mut loaded.config, &allocated));
     quorate_formats::guest::cloud_init::pending::record(&before, &mut loaded.config);
     let pending = loaded.config.pending_keys();
-    let digest = digest(loaded.config.to_string().as_bytes());
     let keys: BTreeSet<&str> =
         resolved.iter().map(|(key, _)| *key).chain(delete.iter().map(String::as_str)).collect();
     engine::commit(guests, operation, &loaded, &loaded.config, &[]).await?;
+    let digest =
+        guests.written_digest(&guests.config_path(loaded.kind, vmid), &loaded.config.to_string()).await;
     let mut update = ConfigUpdate { pending, digest, warnings };
     live_change::apply(guests, vmid, &keys, &mut update).await?;
     hot_plug_cloud_init(guests, vmid, &loaded.config, &mut update).await;

@@ -25,7 +25,7 @@ use quorate_formats::guest::{
 };
 use quorate_types::{GuestKind, Vmid};
 
-use super::change::{self, ConfigUpdate};
+use super::change::ConfigUpdate;
 use crate::{
     checks::{firewall, network_trial},
     error::Error,
@@ -93,7 +93,7 @@ pub(crate) async fn apply(
     }
     let loaded = guests.load_latest_vm_config(vmid).await?;
     update.pending = loaded.config.pending_keys();
-    update.digest = change::digest(&loaded.text);
+    update.digest = loaded.digest();
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use quorate_formats::{credentials::secrets, guest::VmConfig};
 use quorate_proto::guest::v1::{ConfigEntry, GetConfigRequest, GetConfigResponse};
 use quorate_types::Vmid;
 
-use super::change::{apply_pending, digest};
+use super::change::apply_pending;
 use crate::{
     checks::access::Access,
     error::Error,
@@ -31,6 +31,7 @@ pub(crate) fn view(
     request: &GetConfigRequest,
     access: Access,
 ) -> Result<GetConfigResponse, Error> {
+    let digest = loaded.digest();
     let mut config = match request.snapshot.as_str() {
         "" => loaded.config,
         name => find_snapshot(vmid, &loaded.config, name)?,
@@ -47,7 +48,7 @@ pub(crate) fn view(
         entries: entries(config),
         pending: entries(pending),
         pending_deletions,
-        digest: digest(&loaded.text),
+        digest,
         text: if access == Access::Full { loaded.text } else { masked(loaded.text) },
         node,
     })

@@ -105,7 +105,7 @@ pub(crate) async fn set_config_releasing(
         let keys: Vec<String> =
             references::active(&loaded.config).into_iter().filter(is_released).map(|one| one.key).collect();
         if !keys.is_empty() {
-            let digest = change::digest(&loaded.text);
+            let digest = loaded.digest();
             match Box::pin(change::set_config(guests, vmid, &[], &keys, &digest, skip_lock)).await {
                 // Another change came first, so the keys may name other volumes now.
                 Err(Error::DigestMismatch(_)) if !abandoned.is_cancelled() => continue,

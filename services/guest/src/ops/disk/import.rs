@@ -25,10 +25,7 @@ use super::copy::{self, requested_format};
 use crate::{
     engine::{self, Operation},
     error::Error,
-    ops::{
-        configure::change::{change_config, digest},
-        migrate,
-    },
+    ops::{configure::change::change_config, migrate},
     registry::{Guests, config::check_lock},
     task::{ProgressSink, Task},
 };
@@ -78,7 +75,7 @@ pub(crate) async fn begin_imports(
     }
     // `set_config` repeats these checks, but only after the copy.
     let loaded = guests.load_latest_vm_config(vmid).await?;
-    if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
+    if !expected_digest.is_empty() && expected_digest != loaded.digest() {
         return Err(Error::DigestMismatch(vmid.get()));
     }
     check_lock(vmid, &loaded.config, skip_lock)?;

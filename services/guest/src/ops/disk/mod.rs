@@ -34,7 +34,6 @@ pub(crate) use self::templates::{check_not_template, needs_base_images};
 use crate::{
     engine,
     error::Error,
-    ops::configure::change::digest,
     registry::{Guests, LoadedConfig, config::check_lock},
 };
 
@@ -47,7 +46,7 @@ async fn load_for_change(
     skip_lock: bool,
 ) -> Result<LoadedConfig, Error> {
     let loaded = engine::load(guests, vmid, kind).await?;
-    if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
+    if !expected_digest.is_empty() && expected_digest != loaded.digest() {
         return Err(Error::DigestMismatch(vmid.get()));
     }
     check_lock(vmid, &loaded.config, skip_lock)?;

@@ -13,7 +13,7 @@ use quorate_types::Vmid;
 use crate::{
     engine::{self, GuestLock},
     error::{Error, VolumeError},
-    ops::configure::change::{apply_changes, digest, revert_pending},
+    ops::configure::change::{apply_changes, revert_pending},
     registry::{Guests, LoadedConfig, config::check_lock},
 };
 
@@ -72,7 +72,7 @@ fn check_unchanged(
     expected_digest: &str,
     skip_lock: bool,
 ) -> Result<(), Error> {
-    if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
+    if !expected_digest.is_empty() && expected_digest != loaded.digest() {
         return Err(Error::DigestMismatch(vmid.get()));
     }
     check_lock(vmid, &loaded.config, skip_lock)
@@ -129,7 +129,7 @@ pub(crate) async fn delete_detached(
     if keys.is_empty() {
         return Ok(None);
     }
-    delete_unused(guests, vmid, &keys, &digest(&loaded.text), skip_lock).await.map(Some)
+    delete_unused(guests, vmid, &keys, &loaded.digest(), skip_lock).await.map(Some)
 }
 
 /// Removes `unusedN` keys and deletes their volumes, also while the guest runs. Returns the new digest, and the volumes.
@@ -152,8 +152,10 @@ pub(crate) async fn delete_unused(
     let operation = guests.volumes.journal.begin(vmid);
     // A disk becomes unused only once QEMU has closed it.
     engine::commit(guests, &operation, &loaded, &loaded.config, &volumes).await?;
+    let digest =
+        guests.written_digest(&guests.config_path(loaded.kind, vmid), &loaded.config.to_string()).await;
     drop(guest_lock);
     let report = engine::settle(guests, &operation, GuestLock::Take).await;
     let failure = report.kept.into_iter().map(|(_, error)| error.into()).chain(report.error).next();
-    failure.map_or_else(|| Ok((digest(loaded.config.to_string().as_bytes()), volumes)), Err)
+    failure.map_or(Ok((digest, volumes)), Err)
 }
