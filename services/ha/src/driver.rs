@@ -341,13 +341,14 @@ impl Driver {
         link.demand.send_if_modified(|known| std::mem::replace(known, needs_watchdog) != needs_watchdog);
         let unsuspendable =
             guests.iter().filter(|(_, guest)| !guest.kill_reason.is_empty()).map(|(sid, _)| sid);
-        let vmids =
-            unsuspendable.chain(&self.at_risk).map(|sid| sid.vmid()).chain(self.unlocked.iter().copied());
+        let watched: BTreeSet<u32> =
+            self.at_risk.iter().map(|sid| sid.vmid()).chain(self.unlocked.iter().copied()).collect();
+        let vmids = unsuspendable.map(|sid| sid.vmid()).chain(watched.iter().copied()).collect();
         let lifetime = self.inventory.datacenter().ha_lease().unwrap_or(times::DEFERRED_LEASE);
         let (common_delay, reset_delay) =
             if link.is_on_demand { (Duration::ZERO, delay) } else { (delay, Duration::ZERO) };
         self.agent.set_fence_delay(common_delay);
-        self.agent.set_deferral(Deferral { vmids: vmids.collect(), lifetime, reset_delay });
+        self.agent.set_deferral(Deferral { vmids, watched, lifetime, reset_delay });
     }
 
     fn execute(&mut self, outputs: Vec<Output>) {

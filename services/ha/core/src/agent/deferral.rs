@@ -18,6 +18,8 @@ use crate::{
 pub struct Deferral {
     /// Their VMIDs.
     pub vmids: BTreeSet<u32>,
+    /// Those of them whose late writes only a reset discards. The watchdog ignores the others.
+    pub watched: BTreeSet<u32>,
     /// The least time for which they run without a renewal.
     pub lifetime: Duration,
     /// The time that a watchdog needs afterwards to reset the node, if only they wait for it.
@@ -65,9 +67,11 @@ impl Agent {
         let needs_it = |sid: &Sid| self.deferral.vmids.contains(&sid.vmid()) || keeps_it(sid);
         let deferred: BTreeSet<Sid> =
             status.guarded.iter().copied().filter(|sid| !deferral.is_zero() && needs_it(sid)).collect();
+        let needs_reset =
+            |sid: &Sid| self.deferral.watched.contains(&sid.vmid()) || self.lease.watched.contains(sid);
         let watched = match (common_delay.is_zero(), own_delay.is_zero()) {
             (false, _) => status.guarded.clone(),
-            (true, false) => deferred.clone(),
+            (true, false) => deferred.iter().copied().filter(needs_reset).collect(),
             (true, true) => BTreeSet::new(),
         };
         let unwatched = if own_delay.is_zero() { BTreeSet::new() } else { &status.guarded - &watched };

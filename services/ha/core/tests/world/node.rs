@@ -31,7 +31,7 @@ impl Qemu {
 /// An agent for which guest 101 needs a longer lease. That is shorter than the longest faults.
 fn agent(name: &str, lease: LocalLease) -> Agent {
     let mut agent = Agent::new(name, LEASE, lease);
-    agent.set_deferral(Deferral { vmids: [101].into(), lifetime: LEASE * 2, reset_delay: Duration::ZERO });
+    agent.set_deferral(Deferral { vmids: [101].into(), lifetime: LEASE * 2, ..Deferral::default() });
     agent
 }
 

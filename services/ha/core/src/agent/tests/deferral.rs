@@ -7,6 +7,11 @@ fn running() -> BTreeMap<Sid, Process> {
     BTreeMap::from([(sid(), Process { guarded: true })])
 }
 
+fn deferral(vmids: &[u32], watched: &[u32]) -> Deferral {
+    let [vmids, watched] = [vmids, watched].map(|list| list.iter().copied().collect());
+    Deferral { vmids, watched, lifetime: DEFERRED_LEASE, reset_delay: 20 * S }
+}
+
 /// An agent whose guest runs under the usual lease from 100 s, and has just been found to need a longer one.
 fn lab(reset_delay: Duration) -> (Agent, Files) {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
@@ -14,7 +19,7 @@ fn lab(reset_delay: Duration) -> (Agent, Files) {
     agent.set_quorum(100 * S, Quorum::Other);
     let outputs = agent.round(100 * S, &files, &running(), 0);
     renewed(&mut agent, &mut files, &outputs);
-    agent.set_deferral(Deferral { vmids: [100].into(), lifetime: DEFERRED_LEASE, reset_delay });
+    agent.set_deferral(Deferral { reset_delay, ..deferral(&[100], &[100]) });
     (agent, files)
 }
 
@@ -36,7 +41,7 @@ fn the_grace_and_the_watchdog_apply_once_the_managers_know_of_them() {
     assert!(lease.watched.contains(&sid()));
 
     // guestd has relied on the watchdog, and its report may be late.
-    agent.set_deferral(Deferral { vmids: BTreeSet::new(), lifetime: DEFERRED_LEASE, reset_delay: 20 * S });
+    agent.set_deferral(deferral(&[], &[]));
     let outputs = agent.round(104 * S, &files, &running(), 0);
     assert!(renewed(&mut agent, &mut files, &outputs).watched.contains(&sid()));
 }
@@ -44,16 +49,25 @@ fn the_grace_and_the_watchdog_apply_once_the_managers_know_of_them() {
 #[test]
 fn the_watchdog_ignores_a_guest_only_while_no_manager_can_rely_on_its_reset() {
     let (mut agent, mut files) = lab(20 * S);
-    let deferral = |vmids| Deferral { vmids, lifetime: DEFERRED_LEASE, reset_delay: 20 * S };
-    agent.set_deferral(deferral(BTreeSet::new()));
+    agent.set_deferral(deferral(&[], &[]));
     let outputs = agent.round(103 * S, &files, &running(), 0);
     assert!(renewed(&mut agent, &mut files, &outputs).unwatched.contains(&sid()));
     assert_eq!(published(&files), [10, 10]);
 
-    agent.set_deferral(deferral([100].into()));
+    agent.set_deferral(deferral(&[100], &[100]));
     let outputs = agent.round(104 * S, &files, &running(), 0);
     let [Output::PublishLease(lease), Output::Write(_)] = &outputs[..] else { panic!("{outputs:?}") };
     assert!(lease.unwatched.is_empty() && lease.watched.is_empty(), "{lease:?}");
+}
+
+#[test]
+fn a_guest_that_only_cannot_be_suspended_has_the_grace_and_never_causes_a_reset() {
+    let (mut agent, mut files) = lab(20 * S);
+    agent.set_deferral(deferral(&[100], &[]));
+    let outputs = agent.round(101 * S, &files, &running(), 0);
+    let lease = renewed(&mut agent, &mut files, &outputs);
+    assert_eq!(lease.verdict(sid(), 1, 101 * S), Verdict::Run(DEFERRED_LEASE));
+    assert!(lease.watched.is_empty() && lease.unwatched.contains(&sid()), "{lease:?}");
 }
 
 #[test]
