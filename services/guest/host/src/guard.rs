@@ -33,7 +33,7 @@ const ARM_TIMEOUT: Duration = Duration::from_secs(10);
 pub const MIN_LEASE_LEFT: Duration = Duration::from_secs(2);
 
 /// The guard's path: next to this executable, else in `PATH`.
-fn program() -> PathBuf {
+pub fn program() -> PathBuf {
     let own = std::env::current_exe().ok();
     let beside = own.and_then(|own| Some(own.parent()?.join(GUARD))).filter(|path| path.exists());
     beside.unwrap_or_else(|| GUARD.into())
@@ -149,6 +149,13 @@ fn stop(directory: &Path, pid_file: &str) {
 /// The guest's guard process, which an earlier guestd may have started.
 pub fn find_guard(directory: &Path) -> Option<Process> {
     find(directory, PID_FILE)
+}
+
+/// Whether a guard runs another file than `program`, as after an upgrade. If either is unknown, it counts as current.
+pub fn is_outdated(guard: &Process, program: &Path) -> bool {
+    // The link of a file that was replaced ends in " (deleted)".
+    let running = fs::read_link(format!("/proc/{}/exe", guard.pid()));
+    running.is_ok_and(|running| program.canonicalize().is_ok_and(|installed| installed != running))
 }
 
 /// The PID that [`find_guard`] would look up. It may be another program's by now.

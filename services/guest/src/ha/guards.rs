@@ -1,9 +1,9 @@
-//! Starts the guards of HA guests, and replaces dead and stopped ones.
+//! Starts the guards of HA guests, and replaces dead, stopped and outdated ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -41,12 +41,14 @@ const CHECKS_PER_LISTING: u32 = 5;
 struct SoundGuards(BTreeMap<Vmid, Process>);
 
 impl SoundGuards {
-    /// Whether the guest's guard is alive and not stopped. A stopped (SIGSTOP) one would fence too late.
-    fn check(&mut self, vmid: Vmid, directory: &Path) -> bool {
+    /// Whether the guest's guard is alive, is not stopped, and was started from the installed `program`. A stopped (SIGSTOP) one
+    /// would fence too late, and that of another release may misread the lease.
+    fn check(&mut self, vmid: Vmid, directory: &Path, program: impl Fn() -> PathBuf) -> bool {
         let held = self.0.remove(&vmid).filter(|guard| {
             guard.exited().now_or_never().is_none() && guard_pid(directory) == Some(guard.pid())
         });
-        let guard = held.or_else(|| find_guard(directory));
+        let guard =
+            held.or_else(|| find_guard(directory).filter(|found| !guard::is_outdated(found, &program())));
         let Some(guard) = guard.filter(Process::is_active) else { return false };
         self.0.insert(vmid, guard);
         true
@@ -148,7 +150,7 @@ async fn check_guard(
         Some(epoch) if verdict != Verdict::Kill => epoch,
         _ => return false,
     };
-    if sound.check(vmid, &directory) && epoch == Some(new_epoch) {
+    if sound.check(vmid, &directory, guard::program) && epoch == Some(new_epoch) {
         return false;
     }
     // The replacement of a dead guard must not wait for the config store.
@@ -180,22 +182,26 @@ mod tests {
     async fn a_held_guard_is_sound_only_while_it_runs_and_its_file_names_it() {
         let directory = tempfile::tempdir().unwrap();
         let (directory, vmid) = (directory.path(), Vmid::try_from(100).unwrap());
-        let mut command = tokio::process::Command::new("sh");
+        let shell = || PathBuf::from("/bin/sh");
+        let mut command = tokio::process::Command::new(shell());
         command.args(["-c", "read line"]).arg(directory);
         let mut child = command.stdin(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let (pid_file, pid) = (directory.join("guard.pid"), child.id().unwrap().to_string());
         fs::write(&pid_file, &pid).unwrap();
         let (mut sound, deadline) = (SoundGuards::default(), since_boot() + Duration::from_secs(30));
-        while !sound.check(vmid, directory) {
+        while !sound.check(vmid, directory, shell) {
             assert!(since_boot() < deadline, "the guard is found");
             tokio::task::yield_now().await;
         }
 
+        let upgraded = || std::env::current_exe().unwrap();
+        assert!(!SoundGuards::default().check(vmid, directory, upgraded), "it runs another program");
+
         fs::remove_file(&pid_file).unwrap();
-        assert!(!sound.check(vmid, directory));
+        assert!(!sound.check(vmid, directory, shell));
         fs::write(&pid_file, &pid).unwrap();
-        assert!(sound.check(vmid, directory));
+        assert!(sound.check(vmid, directory, shell));
         child.kill().await.unwrap();
-        assert!(!sound.check(vmid, directory));
+        assert!(!sound.check(vmid, directory, shell));
     }
 }
