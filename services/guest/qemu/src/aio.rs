@@ -68,8 +68,8 @@ pub async fn image(volumes: &Volumes, volume: &VolumeId) -> Result<command_line:
     } else {
         (true, for_device(), true)
     };
-    let uses_locks = storage.locks_images && may_lock;
-    Ok(command_line::Image { path, format, access, is_direct, uses_locks, aio })
+    let (is_exclusive, uses_locks) = (storage.locks_images, storage.locks_images && may_lock);
+    Ok(command_line::Image { path, format, access, is_direct, uses_locks, is_exclusive, aio })
 }
 
 #[cfg(test)]

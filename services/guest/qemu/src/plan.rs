@@ -105,6 +105,25 @@ impl Plan {
         })
     }
 
+    /// Rejects a start while a disk that QEMU will not lock has another writer. The caller holds the guest's lease.
+    pub async fn check_writers(&self, volumes: &Volumes) -> Result<(), Error> {
+        // The source of a migration still has the disks open.
+        if self.context.is_incoming {
+            return Ok(());
+        }
+        for Disk { drive, image } in &self.context.disks {
+            let is_written = !drive.is_cdrom && !drive.is_read_only && !drive.is_transient();
+            let is_unlocked = image.as_ref().is_some_and(|image| image.is_exclusive && !image.uses_locks);
+            if is_written
+                && is_unlocked
+                && let Medium::Volume(volume) = &drive.medium
+            {
+                volumes.check_sole_writer(self.context.vmid, volume).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// The program and its arguments.
     pub fn words(&self) -> Vec<String> {
         let pinned =
@@ -152,7 +171,7 @@ async fn host_image(path: PathBuf, format: Option<&str>) -> Result<Image, String
         let access = if kind.is_block_device() { Access::Device } else { Access::File };
         let aio = if kind.is_block_device() { aio::for_device() } else { aio::for_file(&path, has_io_uring) };
         let uses_locks = aio::may_lock(&path);
-        Ok(Image { path, format: Format::Raw, access, aio, is_direct, uses_locks })
+        Ok(Image { path, format: Format::Raw, access, aio, is_direct, uses_locks, is_exclusive: true })
     })
     .await
 }

@@ -29,7 +29,7 @@ pub fn check_drives(disks: &[Disk]) -> Result<(), KeyError> {
         if drive.is_read_only && matches!(drive.slot.bus, Bus::Ide | Bus::Sata) {
             return invalid("an IDE or SATA disk cannot be read-only; add media=cdrom, or use SCSI");
         }
-        let is_exclusive = !drive.is_read_only && !drive.is_transient() && image.uses_locks;
+        let is_exclusive = !drive.is_read_only && !drive.is_transient() && image.is_exclusive;
         if is_exclusive && let Some(first) = written.insert(&image.path, drive.slot) {
             return invalid(&format!("{first} has the same volume; delete one of them"));
         }

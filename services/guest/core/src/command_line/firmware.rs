@@ -81,6 +81,7 @@ fn add_ovmf(vm: &Vm<'_>, line: &mut Line) {
         access: Access::File,
         is_direct: false,
         uses_locks: true,
+        is_exclusive: true,
         aio: Aio::Threads,
     };
     let (image, mut node) = match &vm.context.efi_disk {

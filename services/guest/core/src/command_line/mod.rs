@@ -129,6 +129,8 @@ pub struct Image {
     pub is_direct: bool,
     /// QEMU locks it, which is its default.
     pub uses_locks: bool,
+    /// It may have only one writer. Without [`Self::uses_locks`], the start must check that.
+    pub is_exclusive: bool,
     /// The I/O engine of a drive without `aio`.
     pub aio: Aio,
 }

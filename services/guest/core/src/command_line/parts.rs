@@ -83,6 +83,7 @@ pub fn removal(config: &VmConfig, context: &LaunchContext, key: &str) -> Option<
         access: Access::File,
         is_direct: false,
         uses_locks: true,
+        is_exclusive: true,
         aio: Aio::Threads,
     };
     disk.image = (disk.drive.medium != Medium::Empty).then_some(any);

@@ -20,6 +20,7 @@ fn context(config: &VmConfig) -> LaunchContext {
         access,
         is_direct: true,
         uses_locks: true,
+        is_exclusive: true,
         aio: Aio::Threads,
     };
     let of_volume = |volume: &quorate_formats::guest::VolumeId| {
@@ -375,6 +376,9 @@ fn a_drive_that_qemu_would_reject_is_an_error_with_a_remedy() {
         let error = check_drives(&context(&parse(text)).disks).unwrap_err();
         assert!(error.key == key && error.reason.contains(remedy), "{error}");
     }
+    let mut twice = context(&parse("scsi0: local:100/a.raw\nscsi1: local:100/a.raw")).disks;
+    twice.iter_mut().flat_map(|disk| &mut disk.image).for_each(|image| image.uses_locks = false);
+    assert_eq!(check_drives(&twice).unwrap_err().key, "scsi1", "as on NFS 3");
     let readers = parse("scsi0: local:iso/a.iso\nscsi1: local:iso/a.iso\nide2: none,media=cdrom");
     assert_eq!(check_drives(&context(&readers).disks), Ok(()));
 }

@@ -277,6 +277,7 @@ pub(crate) async fn future_cloud_init_image(
         access: Access::File,
         is_direct: false,
         uses_locks: false,
+        is_exclusive: false,
         aio: guest_core::command_line::Aio::Threads,
     })
 }

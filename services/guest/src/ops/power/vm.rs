@@ -54,6 +54,7 @@ pub(crate) async fn launch_qemu(
 ) -> Result<Arc<Vm>, Error> {
     let LaunchOptions { vmid, config, resumed, incoming, guard_epoch, timeout } = options;
     let plan = plan(guests, vmid, config, resumed, incoming.is_some(), replication).await?;
+    plan.check_writers(&guests.volumes).await?;
     firewall::check(guests, GuestKind::Vm, vmid, config).await?;
     if incoming.is_none() {
         generate_cloud_init(guests, vmid, config).await?;

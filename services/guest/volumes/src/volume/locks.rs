@@ -15,7 +15,10 @@ use std::{
     time::Duration,
 };
 
-use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
+use nix::{
+    fcntl::{FcntlArg, fcntl},
+    libc::{self, O_NOFOLLOW, O_NONBLOCK},
+};
 use parking_lot::Mutex;
 use quorate_formats::guest::{
     VmConfig, VolumeId, lease, references, runtime::suspension_note, state_disk::TPM, takeover,
@@ -136,16 +139,45 @@ impl Volumes {
         volume: &VolumeId,
         others: BTreeSet<Vmid>,
     ) -> Result<Vec<String>, Error> {
-        for other in others {
-            if self.node.store.get(&lease::path(other)).await?.is_some() {
-                let reason = format!(
-                    "its former node may still write to {volume}, and a blocklist could hit another guest that uses it; \
-                     stop guest {other}, or remove the volume from it"
-                );
-                return Err(Error::ImageLocked { vmid: vmid.get(), reason });
-            }
+        if let Some(other) = self.first_running(others).await? {
+            let reason = format!(
+                "its former node may still write to {volume}, and a blocklist could hit another guest that uses it; \
+                 stop guest {other}, or remove the volume from it"
+            );
+            return Err(Error::ImageLocked { vmid: vmid.get(), reason });
         }
         self.storages.with_plugin(volume, |plugin, volume| plugin.fence_writer(volume)).await
+    }
+
+    /// The first of these guests that has a guest lease.
+    async fn first_running(&self, vmids: BTreeSet<Vmid>) -> Result<Option<Vmid>, Error> {
+        for vmid in vmids {
+            if self.node.store.get(&lease::path(vmid)).await?.is_some() {
+                return Ok(Some(vmid));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Stands in for the lock that QEMU does not take on NFS 3. The caller holds the guest's lease, so of two concurrent starts
+    /// at least one sees the other.
+    ///
+    /// # Errors
+    /// [`Error::ImageLocked`] if another running guest has the volume attached, or a process has locked it for writing.
+    pub async fn check_sole_writer(&self, vmid: Vmid, volume: &VolumeId) -> Result<(), Error> {
+        let others = self.volume_users().await?.others(volume, vmid);
+        let reason = if let Some(other) = self.first_running(others).await? {
+            format!("guest {other} uses {volume}; stop that guest, or remove the volume from it")
+        } else if self
+            .storages
+            .with_plugin(volume, |plugin, volume| Ok(has_writer(&plugin.locate(volume)?)))
+            .await?
+        {
+            format!("another process, possibly on another host, has locked {volume} for writing")
+        } else {
+            return Ok(());
+        };
+        Err(Error::ImageLocked { vmid: vmid.get(), reason })
     }
 
     /// A VM's writable disks that carry a takeover mark in their metadata: those on shared LVM and RBD.
@@ -204,6 +236,20 @@ impl Volumes {
         }
         (is_visible, result)
     }
+}
+
+/// The lock that QEMU and `qemu-img` hold on an image while they may write to it. Source: `RAW_LOCK_PERM_BASE` in QEMU's
+/// `block/file-posix.c`, plus the bit of `BLK_PERM_WRITE`.
+fn writer_lock(kind: libc::c_int) -> libc::flock {
+    let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
+    libc::flock { l_type, l_whence, l_start: 101, l_len: 1, l_pid: 0 }
+}
+
+/// Tests for [`writer_lock`] without taking it. QEMU reports an image that cannot be opened, and a server may lack locks.
+fn has_writer(image: &Path) -> bool {
+    let mut lock = writer_lock(libc::F_WRLCK);
+    File::open(image).is_ok_and(|file| fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok())
+        && i32::from(lock.l_type) != libc::F_UNLCK
 }
 
 /// Overwrites the mark in place, which needs no free space and leaves no temporary file.
@@ -305,6 +351,29 @@ mod tests {
             );
         }
         assert!(!folder.exists());
+    }
+
+    #[tokio::test]
+    async fn a_running_guest_or_a_lock_is_another_writer() {
+        let (configd, owners) = (FakeStore::default(), Arc::new(Running("999".parse().unwrap())));
+        configd.put("storage.cfg", "dir: nas\n\tpath /nas\n\tcontent images\n");
+        configd.put("nodes/hp2/qemu-server/101.conf", "scsi0: nas:100/vm-100-disk-0.raw\n");
+        let (root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
+        let image = root.path().join("nas/images/100/vm-100-disk-0.raw");
+        fs::create_dir_all(image.parent().unwrap()).unwrap();
+        fs::write(&image, [0; 512]).unwrap();
+        let volume: VolumeId = "nas:100/vm-100-disk-0.raw".parse().unwrap();
+        let rejection = async || match volumes.check_sole_writer(100.try_into().unwrap(), &volume).await {
+            Err(Error::ImageLocked { reason, .. }) => Some(reason),
+            other => other.map(|()| None).unwrap(),
+        };
+        assert_eq!(rejection().await, None, "the other guest is stopped");
+
+        let writer = File::open(&image).unwrap();
+        fcntl(&writer, FcntlArg::F_OFD_SETLK(&writer_lock(libc::F_RDLCK))).unwrap();
+        assert!(rejection().await.unwrap().contains("has locked"));
+        configd.put("priv/lease/101", "node: hp2\nsince: 1\n");
+        assert!(rejection().await.unwrap().contains("guest 101 uses"));
     }
 
     #[tokio::test]
