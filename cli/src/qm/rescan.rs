@@ -68,11 +68,14 @@ fn text(found: &api::RescanVolumesResponse, is_dry_run: bool) -> String {
             false => format!("guest {vmid}: {set} the size of {key} to {}", print_size(*virtual_bytes)),
         });
     }
-    for api::StrayVolume { volume_id, deletion_pending, .. } in &found.strays {
+    for api::StrayVolume { volume_id, vmid, deletion_pending, .. } in &found.strays {
         if *deletion_pending {
             lines.push(format!("{volume_id}: its deletion is pending"));
         } else if found.changes.iter().all(|change| change.volume_id != *volume_id) {
-            lines.push(format!("{volume_id}: no configuration names it"));
+            lines.push(format!(
+                "{volume_id}: no configuration names it; if it belongs to the present guest {vmid}, root can attach it \
+                 with 'qm set {vmid} --unusedN {volume_id}' ('pct set' for a container)"
+            ));
         }
     }
     lines.extend(

@@ -75,6 +75,12 @@ pub(crate) async fn time(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Err
     Ok(Some(read(guests, vmid).await?.time).filter(|time| *time != 0))
 }
 
+/// Whether the record shows that no earlier guest had the VMID. One without `millis` is from a release that did not check.
+pub(crate) async fn is_first_guest(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+    let creation = read(guests, vmid).await?;
+    Ok(creation.millis.is_some() && !creation.is_reused)
+}
+
 /// Returns the time of the guest's first backup, and records `time` if there was none before it.
 pub(crate) async fn first_backup(guests: &Guests, vmid: Vmid, time: u64) -> Result<u64, Error> {
     let creation = read(guests, vmid).await?;

@@ -34,6 +34,8 @@ async fn a_rescan_finds_lost_volumes_and_leaves_all_others_alone() {
     grown.set_len(8 << 20).unwrap();
     ok(node, "pvecm cfg mkdir -p nodes/hp1/lxc").await;
     cli::put(node, "nodes/hp1/lxc/101.conf", "memory: 32\n").await;
+    cli::put(node, "priv/quorate/jobs/created/101.json", r#"{"format_version":1,"time":17,"millis":0}"#)
+        .await;
     for vmid in [101, 102] {
         ok(node, &format!("pvesm alloc other {vmid} vm-{vmid}-disk-0.raw 1M")).await;
     }
@@ -52,7 +54,11 @@ async fn a_rescan_finds_lost_volumes_and_leaves_all_others_alone() {
         "guest 100: set the size of scsi0 to 8M\nguest 100: added nas:100/vm-100-disk-1.raw as unused0\n"
     );
     Disk::of(node, "100", "unused0").await.assert_filled(1, 1);
-    assert_eq!(ok(node, "qm rescan").await, "other:102/vm-102-disk-0.raw: no configuration names it\n");
+    assert_eq!(
+        ok(node, "qm rescan").await,
+        "other:102/vm-102-disk-0.raw: no configuration names it; if it belongs to the present guest 102, root can attach it \
+         with 'qm set 102 --unusedN other:102/vm-102-disk-0.raw' ('pct set' for a container)\n"
+    );
 
     let rescan_and_fail = async {
         assert!(ok(node, "qm rescan").await.contains("guest 100: skipped"));

@@ -263,7 +263,7 @@ async fn examine(
     if is_selected {
         changes = correct_sizes(guests, &mut config, volumes).await?;
         // The guest's users could attach an earlier guest's volume, and destroying the guest would delete it.
-        if !attachable.is_empty() && !creation::read(guests, vmid).await?.is_reused {
+        if !attachable.is_empty() && creation::is_first_guest(guests, vmid).await? {
             changes.extend(attachable.iter().filter_map(|one| adopt(&mut config, one)));
         }
     }
@@ -355,13 +355,20 @@ mod tests {
     use crate::testing::{FakeStore, guests};
 
     #[tokio::test]
-    async fn a_guest_with_a_reused_vmid_adopts_no_volume() {
+    async fn only_a_guest_that_is_known_to_be_the_first_with_its_vmid_adopts_a_volume() {
         let configd = FakeStore::default();
         let (root, guests) = guests("hp1", &configd);
-        for (vmid, is_reused) in [(100, false), (101, true)] {
+        for (vmid, record) in [
+            (100, Some(r#"{"time":17,"millis":0}"#)),
+            (101, Some(r#"{"time":17,"millis":0,"is_reused":true}"#)),
+            (102, Some(r#"{"format_version":1,"time":17}"#)),
+            (103, Some(r#"{"format_version":1,"time":0}"#)),
+            (104, None),
+        ] {
             configd.put(&format!("nodes/hp1/qemu-server/{vmid}.conf"), "memory: 16\n");
-            let record = format!(r#"{{"time":17,"is_reused":{is_reused}}}"#);
-            configd.put(&format!("priv/quorate/jobs/created/{vmid}.json"), record);
+            if let Some(record) = record {
+                configd.put(&format!("priv/quorate/jobs/created/{vmid}.json"), record);
+            }
             let images = root.path().join(format!("var/lib/vz/images/{vmid}"));
             fs::create_dir_all(&images).unwrap();
             fs::write(images.join(format!("vm-{vmid}-disk-0.raw")), "").unwrap();
@@ -369,6 +376,6 @@ mod tests {
         let request = RescanVolumesRequest { dry_run: true, ..Default::default() };
         let scan = rescan(&guests, &request).await.unwrap();
         assert_eq!(Vec::from_iter(scan.changes.iter().map(|change| change.vmid)), [100]);
-        assert_eq!(Vec::from_iter(scan.strays.iter().map(|stray| stray.vmid)), [100, 101]);
+        assert_eq!(Vec::from_iter(scan.strays.iter().map(|stray| stray.vmid)), [100, 101, 102, 103, 104]);
     }
 }
