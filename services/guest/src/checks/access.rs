@@ -109,15 +109,20 @@ impl Access {
     }
 
     /// Checks the keys that are set on a guest. The guest need not be locked: no session can make a container privileged meanwhile.
+    ///
+    /// Short volume names are expanded in the request first, so that the volume that is checked is the one that is attached.
     pub(crate) async fn check_set(
         self,
         guests: &Guests,
-        request: &api::SetConfigRequest,
+        request: &mut api::SetConfigRequest,
     ) -> Result<(), Error> {
         if self == Self::Full && check_text(&request.entries, &VmConfig::default()).is_ok() {
             return Ok(());
         }
         let loaded = guests.load_latest_config(Vmid::try_from(request.vmid)?).await?;
+        if loaded.kind == GuestKind::Vm {
+            crate::ops::disk::import::expand_volume_names(guests, &mut request.entries).await;
+        }
         self.check_set_on(guests, request, &loaded).await
     }
 

@@ -143,7 +143,7 @@ mod tests {
     use std::fs;
 
     use quorate_daemon::status::has_reason;
-    use quorate_proto::guest::v1::ConfigEntry;
+    use quorate_proto::guest::v1::{ConfigEntry, SetConfigRequest};
     use quorate_task::as_user;
     use quorate_types::Reason;
 
@@ -221,6 +221,22 @@ mod tests {
             let entries = [ConfigEntry { key: "ide2".to_owned(), value }];
             let check = Access::Session.check_volumes(&guests, &entries);
             assert_eq!(is_allowed("al@pve", check).await, expected, "{entries:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_short_name_is_checked_as_the_volume_that_it_stands_for() {
+        let configd = cluster();
+        let (root, guests) = guests("hp1", &configd);
+        let images = root.path().join("var/lib/vz/images/100");
+        fs::create_dir_all(&images).unwrap();
+        for (name, is_own) in [("vm-100-disk-0", true), ("vm-100-disk-1", false)] {
+            fs::write(images.join(format!("{name}.raw")), [0; 512]).unwrap();
+            let entries = vec![ConfigEntry { key: "scsi0".to_owned(), value: format!("local:{name}") }];
+            let mut request = SetConfigRequest { vmid: 100, entries, ..Default::default() };
+            let check = Access::Session.check_set(&guests, &mut request);
+            assert_eq!(is_allowed("al@pve", check).await, is_own, "{name}");
+            assert_eq!(request.entries[0].value, format!("local:100/{name}.raw"));
         }
     }
 }

@@ -140,7 +140,7 @@ impl GuestService for Service {
             return Ok(Response::new(recover::set_offline_config(&guests, &guest, &request, access).await?));
         }
         configure::change::drop_repeated_mounts(&guests, vmid, &mut request.entries).await?;
-        access.check_set(&guests, &request).await?;
+        access.check_set(&guests, &mut request).await?;
         let abandoned = quorate_task::cancellation();
         run_to_completion(async move {
             crate::ops::disk::borrowed::set_config_releasing(&guests, access, vmid, request, &abandoned).await
