@@ -86,7 +86,8 @@ impl<'a> Reservation<'a> {
         Self { rules, ..self }
     }
 
-    /// Sets whether the guest is restored from an archive [of its own](crate::ops::backup::retention::is_own).
+    /// Sets whether the guest is restored from an archive [of its own](crate::ops::backup::retention::is_own), or over
+    /// [itself](crate::ops::backup::retention::is_same_guest).
     pub(crate) fn continued(self, is_continued: bool) -> Self {
         Self { is_continued, ..self }
     }

@@ -9,7 +9,7 @@ use std::{
 
 use guest_core::{
     archive::Trust,
-    container::{IdMap, copy},
+    container::{IdMap, copy, setup},
 };
 use guestd_container::{
     stage::{self, Located},
@@ -35,11 +35,12 @@ use crate::{
     ops::{
         backup::{
             compression::Decompressor,
+            retention,
             tar::{self, Terminated},
             vma_writer::{CopyError, Throttle},
         },
         configure::container::{bytes_of, renew_mac_addresses},
-        create::container::apply_container_entries,
+        create::container::{apply_container_entries, host_key},
     },
     registry::Guests,
     task::Task,
@@ -56,6 +57,8 @@ pub(super) struct Archive {
     config: VmConfig,
     rules: Vec<u8>,
     content: Content,
+    /// The container gets an identity of its own, as a clone does.
+    is_copy: bool,
 }
 
 /// The whole archive: the part that has been read, and the rest.
@@ -81,14 +84,15 @@ pub(super) async fn open(
     bridges::check_archived(guests, access, &archived, &request.entries).await?;
     remarks.into_iter().for_each(|remark| task.progress.log(remark));
     let mut config = archived.clone();
-    if identity::must_be_new(restorer, &config).await? {
+    let is_copy = identity::must_be_new(restorer, &config).await?;
+    if is_copy {
         renew_mac_addresses(guests, vmid, &mut config).await?;
     }
     apply_container_entries(guests, &mut config, &request.entries).await?;
     if !config.flag("unprivileged") {
         task.progress.log("the container is privileged: its root user is root on the host");
     }
-    Ok(Archive { archived, config, rules, content })
+    Ok(Archive { archived, config, rules, content, is_copy })
 }
 
 /// Extracts the files into new volumes.
@@ -98,15 +102,16 @@ pub(super) async fn unpack(
     archive: Archive,
 ) -> Result<Unpacked, Error> {
     let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
-    let Archive { archived, mut config, rules, content } = archive;
+    let Archive { archived, mut config, rules, content, is_copy } = archive;
     let located = allocate_restored(guests, task, reservation, request, &mut config).await?;
     // Now that its volumes are its own, and before anything is extracted.
     access.check_container_clone(vmid, &config)?;
     let (old, mounts) = (reservation.old.as_ref(), Mount::all(&config).map_err(Error::setting(vmid))?);
     let keys = old.map(|old| replaced_keys(&archived, old, &mounts)).unwrap_or_default();
     let replaced = replaced_volumes(guests, vmid, old, &keys).await?;
-    place.watch(extract_backup(guests, task, vmid, (path, content), &config, &located)).await??;
-    Ok(Unpacked { config, replaced, rules: (!rules.is_empty()).then_some(rules) })
+    place.watch(extract_backup(guests, task, vmid, (path, content), &config, &located, is_copy)).await??;
+    let is_same_guest = retention::is_same_guest(vmid, old, &archived);
+    Ok(Unpacked { config, replaced, rules: (!rules.is_empty()).then_some(rules), is_same_guest })
 }
 
 /// Gives each archived line, and each requested `STORAGE:SIZE`, an empty volume. Returns them in the order of mounting.
@@ -191,9 +196,10 @@ async fn extract_backup(
     (path, content): (&Path, Content),
     config: &VmConfig,
     located: &[Located],
+    is_copy: bool,
 ) -> Result<(), Error> {
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
-    let path = path.to_owned();
+    let (path, config) = (path.to_owned(), config.clone());
     let mut throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
     let extract = move |stage: &stage::Stage| {
         let mut content = Terminated::new(content.into_inner());
@@ -207,6 +213,10 @@ async fn extract_backup(
             CopyError::Cancelled => Error::Cancelled(vmid.get()),
             source => Error::Archive { path, source },
         })?;
+        if is_copy {
+            setup::renew_identity(&mut stage.files()?, &config, |kind| host_key(stage, &config, kind))
+                .map_err(Error::container(vmid, ROOTFS))?;
+        }
         Ok(stage.sync()?)
     };
     stage::with_mounted(&guests.storages, vmid, located, ids, extract).await
@@ -253,6 +263,11 @@ fn parse_head(head: impl io::Read) -> io::Result<(Vec<u8>, Vec<u8>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{
+        checks::access::Access,
+        task::ProgressSink,
+        testing::{FakeStore, guests},
+    };
 
     #[test]
     fn a_requested_mount_point_replaces_only_a_volume_whose_files_the_archive_has() {
@@ -274,5 +289,36 @@ mod tests {
             Vec::from_iter(replaced_keys(&old, &old, &Mount::all(&old).unwrap())),
             ["mp2", "mp3", "rootfs"]
         );
+    }
+
+    #[tokio::test]
+    async fn only_a_container_beside_its_original_is_a_copy() {
+        let (configd, text) =
+            (FakeStore::default(), "net0: name=eth0,bridge=vmbr0,hwaddr=BC:24:11:00:00:0A\n");
+        configd.put("nodes/hp1/lxc/100.conf", text);
+        let (root, guests) = guests("hp1", &configd);
+        let path = &root.path().join("copy.tar");
+        retention::tests::write_archive(path, text);
+        let place = &guests.storages.place_of(path).await;
+        for (number, keep_identity, expected) in [(100, false, false), (101, false, true), (102, true, false)]
+        {
+            let vmid = Vmid::try_from(number).unwrap();
+            let task = &Task::begin(&guests, vmid, ProgressSink::new(|_| ())).unwrap();
+            let request = &RestoreRequest { vmid: number, keep_identity, ..Default::default() };
+            let restorer = Restorer {
+                guests: &guests,
+                task,
+                request,
+                access: Access::Full,
+                vmid,
+                path,
+                place,
+                is_own_archive: false,
+            };
+            let input = Held::new(Decompressor::new(File::open(path).unwrap()).unwrap());
+            let archive = open(&restorer, input, &Trust::Nothing).await.unwrap();
+            assert_eq!(archive.is_copy, expected, "{number}");
+            assert_eq!(archive.config.get("net0") != archive.archived.get("net0"), expected, "{number}");
+        }
     }
 }

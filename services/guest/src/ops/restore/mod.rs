@@ -78,6 +78,8 @@ struct Unpacked {
     replaced: Vec<VolumeId>,
     /// The firewall file.
     rules: Option<Vec<u8>>,
+    /// See [`retention::is_same_guest`].
+    is_same_guest: bool,
 }
 
 /// Restores a guest from an archive.
@@ -194,18 +196,19 @@ impl Restorer<'_> {
         }
         let reservation =
             Reservation::new(guests, &task.operation, kind, request.force, &request.pool).await?;
-        let Unpacked { mut config, replaced, rules } = match archive {
+        let Unpacked { mut config, replaced, rules, is_same_guest } = match archive {
             Archive::Vm(archive) => Box::pin(vm::unpack(self, &reservation, *archive)).await?,
             Archive::Container(archive) => Box::pin(container::unpack(self, &reservation, *archive)).await?,
         };
         let mut former = reservation.old.as_ref().map(references::all).unwrap_or_default();
         former.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(&volume.without_base())));
         let kept = references::keep_as_unused(&mut config, &former);
-        let reservation = reservation.with_rules(rules).continued(self.is_own_archive);
+        let is_continued = self.is_own_archive || is_same_guest;
+        let reservation = reservation.with_rules(rules).continued(is_continued);
         // The warnings name only the exclusions that stay.
         reservation.end_stale_exclusions().await?;
         // Before the commit, so that no crash leaves the guest with unmarked archives of another.
-        let mut warnings = if self.is_own_archive { Vec::new() } else { inherited(guests, vmid).await };
+        let mut warnings = if is_continued { Vec::new() } else { inherited(guests, vmid).await };
         warnings.extend(native::describe_unlisted(guests, &former).await?);
         reservation.commit(&config, &replaced).await?;
         let verb = if kind == GuestKind::Vm { "was" } else { "is" };

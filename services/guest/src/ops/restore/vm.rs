@@ -30,6 +30,7 @@ use crate::{
     ops::{
         backup::{
             compression::Decompressor,
+            retention,
             vma_writer::{CopyError, Throttle},
         },
         cloud_init::{self, restore_cloud_init_drive},
@@ -111,6 +112,7 @@ pub(super) async fn unpack(
     if is_of_another_vmid(path, vmid) {
         renew_creation_time(&mut config, now());
     }
+    let is_same_guest = retention::is_same_guest(vmid, reservation.old.as_ref(), &config);
     if identity::must_be_new(restorer, &config).await? {
         config::make_unique(&mut config, mac_prefix(guests).await?.as_deref(), rand::random)?;
     }
@@ -120,7 +122,7 @@ pub(super) async fn unpack(
     if !request.entries.is_empty() {
         cloud_init::complete(vmid, &mut config, &request.entries)?;
     }
-    Ok(Unpacked { config, replaced, rules })
+    Ok(Unpacked { config, replaced, rules, is_same_guest })
 }
 
 /// Whether the name of an archive shows that a restore to `vmid` makes a copy of another guest.

@@ -115,13 +115,13 @@ impl Identity {
     fn read(directory: &Path, name: Name) -> Option<Self> {
         let file = open(OpenOptions::new().read(true), &directory.join(name.to_string())).ok()?;
         let config = VmConfig::parse(&read_config(file, name.kind).ok()?).ok()?;
+        Some(Self::of(&config, name.vmid))
+    }
+
+    fn of(config: &VmConfig, vmid: Vmid) -> Self {
         let given = config.get("name").or(config.get("hostname")).map(str::to_ascii_lowercase);
-        let given = given.filter(|given| *given != format!("ct{}", name.vmid));
-        Some(Self {
-            uuid: identity::uuid(&config),
-            mac_addresses: identity::mac_addresses(&config),
-            name: given,
-        })
+        let given = given.filter(|given| *given != format!("ct{vmid}"));
+        Self { uuid: identity::uuid(config), mac_addresses: identity::mac_addresses(config), name: given }
     }
 
     /// Whether the two are evidently the same guest.
@@ -149,6 +149,11 @@ impl Identity {
         let (own, others) = (&self.mac_addresses, &other.mac_addresses);
         !own.is_empty() && !others.is_empty() && own.is_disjoint(others)
     }
+}
+
+/// Whether an archived configuration is evidently that of the `old` guest, which a restore overwrites.
+pub(crate) fn is_same_guest(vmid: Vmid, old: Option<&VmConfig>, archived: &VmConfig) -> bool {
+    old.is_some_and(|old| Identity::of(old, vmid).matches(&Identity::of(archived, vmid)))
 }
 
 /// Deletes the archives of `new`'s guest that the retention policy does not keep.

@@ -268,3 +268,20 @@ async fn a_creation_in_the_future_is_ignored_and_the_earliest_backup_counts() {
     let stored = configd.text("priv/quorate/jobs/created/100.json").unwrap();
     assert_eq!(stored, r#"{"format_version":1,"time":0,"first_backup":1600000000}"#);
 }
+
+#[test]
+fn an_overwritten_guest_is_recognized_in_its_archived_configuration() {
+    let parse = |text: &str| VmConfig::parse(text.as_bytes()).unwrap();
+    let vmid = Vmid::try_from(100).unwrap();
+    let container = "hostname: a\nnet0: name=eth0,hwaddr=BC:24:11:00:00:0A\n";
+    for (old, archived, expected) in [
+        ("name: a\nsmbios1: uuid=AB\n", "name: b\nsmbios1: uuid=ab\n", true),
+        ("name: a\nsmbios1: uuid=AB\n", "name: a\nsmbios1: uuid=CD\n", false),
+        (container, container, true),
+        (container, "hostname: a\nnet0: name=eth0,hwaddr=BC:24:11:00:00:0B\n", false),
+        ("memory: 16\n", "memory: 16\n", false),
+    ] {
+        assert_eq!(is_same_guest(vmid, Some(&parse(old)), &parse(archived)), expected, "{archived}");
+        assert!(!is_same_guest(vmid, None, &parse(archived)));
+    }
+}
