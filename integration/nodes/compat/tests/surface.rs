@@ -10,11 +10,15 @@ use compat_tests::{
 use playground::shell::Said;
 use serde_json::json;
 
+/// By file: the deliberate changes, each of which has its upgrade step in CHANGELOG.md.
+const CHANGED: &[(&str, &str)] = &[("commands.txt", "vzdump: default(--compress)=0")];
+
 fn assert_kept(file: &str, observe: impl FnOnce(&Surface) -> Surface) {
     let release = Release::previous();
     let released = Surface::read(&release.dir().join(file));
     let missing = released.missing_in(&observe(&released));
-    assert!(missing.is_empty(), "releases/{}/{file} lists what is now missing: {missing:#?}", release.commit);
+    let changed: Vec<&str> = CHANGED.iter().filter(|(of, _)| *of == file).map(|(_, item)| *item).collect();
+    assert_eq!(missing, changed, "releases/{}/{file} lists what is missing", release.commit);
 }
 
 #[test]
