@@ -59,6 +59,8 @@ async fn a_separated_node_keeps_its_guests_and_nothing_of_the_cluster() {
         "nodes/n2/priv",
         "nodes/n2/qemu-server",
         "priv/acme",
+        // It holds the records of the guests' creation.
+        "priv/quorate",
         "sdn",
         "virtual-guest",
     ];

@@ -85,6 +85,10 @@ fn a_member_below_the_floor_is_rejected_until_it_is_upgraded() {
         let others: Vec<u32> = (1..=3).filter(|id| *id != old).collect();
         install(&mut world, old, release);
         world.drain();
+        // The first round may have counted it with its previous announcement.
+        level(&mut world, &others);
+        world.pass(Duration::from_secs(1));
+        world.drain();
         assert_eq!(level(&mut world, &others), 3);
         let epoch = world.replica(node(others[0])).epoch();
         for _ in 0..30 {

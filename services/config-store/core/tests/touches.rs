@@ -248,17 +248,18 @@ fn a_learner_that_cannot_catch_up_touches_until_it_requests_a_round() {
     world.calls = Calls::Held;
     wipe(&mut world, 3);
     let epoch = world.replica(node(2)).epoch();
-    // All direct calls hang, and the ring is too slow to carry a piece.
     let started = world.now;
     while world.replica(node(2)).epoch() == epoch {
         assert!(world.now - started < Duration::from_secs(200), "it requests no round");
         assert!(touched(&mut world, 3, "f1").is_some(), "after {:?}", world.now - started);
         world.pass(Duration::from_secs(1));
-        if !world.machines[&node(3)].outgoing.is_empty() {
-            world.drain_alone(node(3));
-            world.pass(Duration::from_millis(100));
+        // Each direct call reaches the member that does not have its snapshot.
+        for (peer, ..) in &mut world.machines.get_mut(&node(3)).unwrap().fetches {
+            *peer = node(3 - peer.get());
         }
+        world.fetch(node(3));
         world.drain();
     }
+    assert!(world.now - started > Duration::from_secs(8), "it has not tried the sources first");
     finish(&mut world);
 }

@@ -356,7 +356,7 @@ mod tests {
     #[tokio::test]
     async fn a_running_guest_or_a_lock_is_another_writer() {
         let (configd, owners) = (FakeStore::default(), Arc::new(Running("999".parse().unwrap())));
-        configd.put("storage.cfg", "dir: nas\n\tpath /nas\n\tcontent images\n");
+        configd.put("storage.cfg", "dir: nas\n\tpath /nas\n\tcontent images\n\tshared 1\n");
         configd.put("nodes/hp2/qemu-server/101.conf", "scsi0: nas:100/vm-100-disk-0.raw\n");
         let (root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
         let image = root.path().join("nas/images/100/vm-100-disk-0.raw");
