@@ -59,7 +59,7 @@ async fn a_cluster_without_link_0_takes_abbreviations_domain_names_and_warns_of_
         until_prints(second, &["log"], "migraton: ignored: unknown key; did you mean 'migration'?").await;
     }
 
-    // After a restart, hp1 does not know which release the offline hp2 runs.
+    // A node that has restarted alone accepts every spelling too.
     second.stop().await.expect("the daemons stop");
     first.stop().await.expect("the daemons stop");
     first.start().await.expect("the daemons start");
@@ -68,13 +68,7 @@ async fn a_cluster_without_link_0_takes_abbreviations_domain_names_and_warns_of_
     until_prints(first, &["cfg", "status"], "synchronised").await;
     let conf = cli::done(first, &["cfg", "get", "corosync.conf"]).await;
     let newer = conf.replace("config_version: ", "config_version: 10");
-    let colon =
-        cli::pipe(first, &newer.replace("totem {", "totem: {"), &["cfg", "put", "corosync.conf"]).await;
-    assert!(
-        colon.err.contains("may still run release 0.1.0") && colon.err.contains("remove the colon"),
-        "{colon:?}"
-    );
-    cli::put(first, "corosync.conf", &newer).await;
+    cli::put(first, "corosync.conf", &newer.replace("totem {", "totem: {")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
