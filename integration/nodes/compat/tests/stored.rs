@@ -185,6 +185,16 @@ async fn a_released_standalone_node_with_store_format_1_starts_and_creates_a_clu
         let mut transcript = unpack(&release, state::STANDALONE, &lab, 1);
         nodes::start(&lab).await;
         until_prints(lab.node(1), "pvecm -o json cfg status", "standalone").await;
+        if release.commit == "bad2408" {
+            // Its store has the record of an operation that began after the transcript. Rolling that back is a further write,
+            // so only the files and their histories can be as recorded.
+            transcript.0.retain(|query| query.command != "pvecm cfg status");
+            wait::until("the operation is rolled back", async || {
+                let files = ok(lab.node(1), "pvecm cfg ls --recursive").await;
+                (!files.contains("operations/100")).then_some(()).ok_or(files)
+            })
+            .await;
+        }
         assert_as_recorded(&transcript, &lab).await;
 
         lab.form().await;

@@ -11,7 +11,13 @@ use playground::shell::Said;
 use serde_json::json;
 
 /// By file: the deliberate changes, each of which has its upgrade step in CHANGELOG.md.
-const CHANGED: &[(&str, &str)] = &[("commands.txt", "vzdump: default(--compress)=0")];
+const CHANGED: &[(&str, &str)] = &[
+    ("commands.txt", "pct create: default(--unprivileged)=0"),
+    ("commands.txt", "pct set: default(--unprivileged)=0"),
+    ("commands.txt", "qm create: default(--scsihw)=lsi"),
+    ("commands.txt", "qm set: default(--scsihw)=lsi"),
+    ("commands.txt", "vzdump: default(--compress)=0"),
+];
 
 fn assert_kept(file: &str, observe: impl FnOnce(&Surface) -> Surface) {
     let release = Release::previous();

@@ -129,7 +129,11 @@ async fn jobs_run_where_their_guests_are_and_report_what_fails() {
     metric_is(other, "guest_backup_jobs", "invalid", 1.0).await;
     assert_eq!(logged(node, &["backup job 'late'", "was missed for guest 102 on node gone"], 1).await, 1);
     let table = run_ok(node, "pvesm", &["jobs"]).await;
-    assert!(table.contains("102   gone  missed") && table.contains("without a backup job: 101"), "{table}");
+    // A job whose storage does not exist covers no guest.
+    assert!(
+        table.contains("102   gone  missed") && table.contains("without a backup job: 100, 101"),
+        "{table}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
