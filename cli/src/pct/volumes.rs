@@ -25,7 +25,7 @@ pub(crate) struct ResizeArgs {
     disk: String,
     /// New size, or the amount to add if prefixed with '+'
     size: String,
-    /// Fail unless the configuration has this SHA-1 digest
+    /// Fail unless the configuration has this digest
     #[arg(long, default_value = "", hide_default_value = true)]
     digest: String,
 }
@@ -49,7 +49,7 @@ pub(crate) struct MoveArgs {
     /// Delete the old volume instead of keeping it as an unused one
     #[arg(long)]
     delete: bool,
-    /// Fail unless the configuration has this SHA-1 digest
+    /// Fail unless the configuration has this digest
     #[arg(long, default_value = "", hide_default_value = true)]
     digest: String,
 }

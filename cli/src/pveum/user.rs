@@ -137,7 +137,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
                 remark(
                     "note",
                     &format!(
-                        "to log in through PAM, '{name}' needs an account on the node's host; an API token needs none"
+                        "'{name}' needs an account on each node's host, both to log in and for its API tokens"
                     ),
                 );
             }

@@ -78,7 +78,7 @@ pub(crate) struct MoveArgs {
     /// Delete the old volume instead of keeping it as an unused disk
     #[arg(long)]
     delete: bool,
-    /// Fail unless the configuration has this SHA-1 digest
+    /// Fail unless the configuration has this digest
     #[arg(long, default_value = "", hide_default_value = true)]
     digest: String,
     /// Bandwidth limit in KiB/s; 0 means unlimited
@@ -99,7 +99,7 @@ pub(crate) struct ResizeArgs {
     disk: String,
     /// New size, or the amount to add if prefixed with '+'
     size: String,
-    /// Fail unless the configuration has this SHA-1 digest
+    /// Fail unless the configuration has this digest
     #[arg(long, default_value = "", hide_default_value = true)]
     digest: String,
     /// Ignore the configuration lock

@@ -113,7 +113,9 @@ class Firewall(unittest.TestCase):
 
     def test_names_are_edited_and_the_other_lines_stay(self):
         kept = "# by hand\n[FUTURE]\nkept\n[RULES]\nnonsense\n"
-        on("hp1", "pvecm cfg put", FILES[0], stdin=kept)
+        # A put would reject these lines.
+        on("hp1", "pvecm cfg put firewall/by-hand", stdin=kept)
+        on("hp1", "pvecm cfg mv firewall/by-hand", FILES[0])
         self.assertIn("invalid direction", json.dumps(self.cluster.rules.get()[0]["errors"]))
         aliases, sets = self.cluster.aliases, self.cluster.ipset
         aliases.post(name="One", cidr="2001:db8::/32", comment="é")

@@ -103,7 +103,7 @@ has "$(log_in carl 'his secret')" 'authentication fail'
 printf '@include other\naccount required pam_exec.so /usr/bin/touch /home/pam-ran\n' >/etc/pam.d/quorate
 has "$(log_in root 'another secret')" '"ticket":"PVE:root@pam'
 rm /home/pam-ran /etc/pam.d/quorate
-has "$(pveum realm add corp --type ad --domain a.invalid --server1 127.0.0.1 --check-connection 1 2>&1 || true)" 'Connection refused'
+has "$(pveum realm add corp --type ad --domain a.invalid --server1 127.0.0.1 --mode ldap --check-connection 1 2>&1 || true)" 'Connection refused'
 
 step "/etc/pve is mounted for everybody"
 until_true grep -q 'cluster_name: lab' /etc/pve/corosync.conf
