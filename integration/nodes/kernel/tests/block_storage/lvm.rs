@@ -151,7 +151,9 @@ fn long_only_own_volumes_are_listed_and_an_interrupted_wipe_resumes() -> Result<
     assert_eq!(plugin.describe(&disk)?.virtual_bytes, 4 * MIB);
     // A guest's group with the name of the host's, on a device that has the name of a zvol.
     let inner = kernel_tests::pools::disk("inner", 8);
-    lvm(&format!("vgcreate --devices {inner} san {inner}; cp -a {inner} /dev/zd16"));
+    lvm(&format!(
+        "mv /dev/san /dev/aside; vgcreate --devices {inner} san {inner}; mv /dev/aside /dev/san; cp -a {inner} /dev/zd16"
+    ));
     write(&plugin.open(&disk)?, b"data");
     {
         let _killed = Replaced::new("blkdiscard", KILLED_BEFORE);
