@@ -236,6 +236,7 @@ async fn a_stop_keeps_the_replica_and_a_crash_or_a_failed_disk_loses_nothing() {
     done(primary, &["stop", vmid]).await;
     qm_line(primary, "set 100 --ide2 local:iso/a.iso,media=cdrom --boot order=virtio0").await;
     done(primary, &["start", vmid]).await;
+    writes(primary, vmid).await;
     let (before, qemu) = (wait_for(primary, vmid, State::Current).await, pid(primary, vmid).await);
     fail_writes(qemu);
     wait::until("the job names the image", async || {
