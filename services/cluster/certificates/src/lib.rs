@@ -1,0 +1,1 @@
+//! The certificates of a node's API, and their ACME orders.

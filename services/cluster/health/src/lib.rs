@@ -1,0 +1,1 @@
+//! The cluster's health checks and their findings.

@@ -1,0 +1,1 @@
+//! The host's network configuration and its trials.

@@ -1,0 +1,1 @@
+//! Keeps a guest from running twice: guards, suspension, takeovers and stray guests.

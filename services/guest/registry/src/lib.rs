@@ -1,0 +1,1 @@
+//! The configurations, locks and leases of a node's guests, and their only writer.

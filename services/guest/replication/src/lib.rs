@@ -1,0 +1,1 @@
+//! Replicas of a guest's local disks on other nodes.
