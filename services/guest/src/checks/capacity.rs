@@ -15,19 +15,12 @@ use quorate_proto::ha::v1::{CheckStartRequest, placement_service_client::Placeme
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
-use crate::{error::Error, ops::power::life_cycle::StartOptions, registry::Guests};
+use crate::{error::Error, registry::Guests};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Checks a start that holds its lease. had has checked the start of an HA guest when it was requested.
-pub(crate) async fn check_failover_capacity(
-    guests: &Guests,
-    vmid: Vmid,
-    options: &StartOptions,
-) -> Result<(), Error> {
-    if options.for_ha || options.was_running || options.is_restart {
-        return Ok(());
-    }
+/// Checks a start that holds its lease.
+pub(crate) async fn check_failover_capacity(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let file = guests.store.get(DATACENTER_CFG).await?;
     if !file.is_some_and(|file| DatacenterConfig::parse(&file.text()).requires_failover_capacity()) {
         return Ok(());

@@ -9,3 +9,4 @@ pub(crate) mod firewall;
 pub(crate) mod network_trial;
 pub(crate) mod privileges;
 pub(crate) mod settings;
+pub(crate) mod storages;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use guest_core::admission::{Caller, Intent};
 use quorate_daemon::{
     network_interlock::{Announcement, Side, announce, announced},
     status,
@@ -10,7 +11,7 @@ use quorate_types::{Reason, Vmid};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use crate::{error::Error, ops::power::life_cycle::StartOptions, registry::Guests};
+use crate::{error::Error, ops::power::start::StartOptions, registry::Guests};
 
 /// The wait of a request. It ends before the deadlines of `qm start` and of a migration.
 pub(crate) const WAIT: Duration = Duration::from_secs(45);
@@ -29,6 +30,15 @@ pub(crate) async fn admit_start(
     let has_run = options.was_running || options.is_restart || options.stays_starting;
     let limit = if has_run { RESTART_WAIT } else { WAIT };
     admit(guests, vmid, if options.for_ha { HA_WAIT } else { limit }).await
+}
+
+/// How long an admission waits for a trial.
+pub(crate) fn wait_of(intent: Intent, caller: Caller) -> Duration {
+    match intent {
+        _ if caller.is_ha() => HA_WAIT,
+        Intent::Start { has_run: true } => RESTART_WAIT,
+        _ => WAIT,
+    }
 }
 
 /// Waits until no trial runs, or fails with a retryable error. No trial begins before the result is dropped, so keep it until

@@ -22,7 +22,7 @@ use quorate_types::{GuestKind, Vmid};
 use super::advice;
 use crate::{
     error::{Error, HostError, VolumeError},
-    ops::power::life_cycle::StartOptions,
+    ops::power::start::StartOptions,
     registry::Guests,
 };
 

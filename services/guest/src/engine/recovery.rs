@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{GuestLock, Operation, round};
 use crate::{
-    boot::onboot::has_offline_storage,
+    checks::storages::has_offline_storage,
     error::Error,
     ops::{backup::stop_mode::pid_of, disk::live_copy},
     registry::Guests,

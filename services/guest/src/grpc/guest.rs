@@ -23,7 +23,7 @@ use crate::{
         create,
         disk::rescan,
         migrate::mobility,
-        power::{self, bulk::Bulk, life_cycle, vm::next_command_line},
+        power::{self, bulk::Bulk, control, vm::next_command_line},
         recover::{self, OfflineGuest},
         snapshot,
     },
@@ -183,7 +183,7 @@ impl GuestService for Service {
         request: Request<api::ResetRequest>,
     ) -> Result<Response<api::ResetResponse>, Status> {
         let request = request.into_inner();
-        life_cycle::reset(&self.guests, vmid(request.vmid)?, request.skip_lock).await?;
+        control::reset(&self.guests, vmid(request.vmid)?, request.skip_lock).await?;
         Ok(Response::new(api::ResetResponse {}))
     }
 
@@ -219,7 +219,7 @@ impl GuestService for Service {
         request: Request<api::SuspendGuestRequest>,
     ) -> Result<Response<api::SuspendGuestResponse>, Status> {
         let request = request.into_inner();
-        life_cycle::set_paused(&self.guests, vmid(request.vmid)?, true, request.skip_lock).await?;
+        control::set_paused(&self.guests, vmid(request.vmid)?, true, request.skip_lock).await?;
         Ok(Response::new(api::SuspendGuestResponse {}))
     }
 
@@ -228,7 +228,7 @@ impl GuestService for Service {
         request: Request<api::ResumeGuestRequest>,
     ) -> Result<Response<api::ResumeGuestResponse>, Status> {
         let request = request.into_inner();
-        life_cycle::set_paused(&self.guests, vmid(request.vmid)?, false, request.skip_lock).await?;
+        control::set_paused(&self.guests, vmid(request.vmid)?, false, request.skip_lock).await?;
         Ok(Response::new(api::ResumeGuestResponse {}))
     }
 

@@ -1,8 +1,8 @@
-//! Holds back the HA start of a guest whose writes could arrive after a takeover, until the lease exempts it.
+//! Holds back the HA start of a guest whose writes could arrive after a takeover, until this node's lease covers that risk.
 //!
-//! The guest's status reports the risk before it has a process, and had exempts it as it would a running one. The local lease
-//! shows that only after the renewal has committed, so no manager can take over a volume that this start mounts.
-//! A watchdog knows a container only by its guard, so it needs the exemption until then.
+//! The guest's status reports the risk before it has a process, and had treats it like a running guest: a takeover waits for the
+//! node's watchdog, and without a watchdog the guest is exempt. The local lease shows either only after its renewal has committed,
+//! so no manager takes over a volume to which this start can still write.
 
 use std::time::Duration;
 
@@ -28,40 +28,26 @@ impl<'a> Admission<'a> {
         Self { guests, vmid }
     }
 
-    /// Waits until the container may mount its volumes, and returns whether it is exempt for that.
-    pub(crate) async fn wait(&self, risk: Option<String>) -> Result<bool, Error> {
-        let Some(cause) = risk else { return Ok(false) };
-        self.wait_until(cause, || self.is_exempt()).await.map(|()| true)
-    }
-
-    /// Waits until a VM may start. It writes nothing before it has a guard, so a watchdog covers it throughout.
-    pub(crate) async fn wait_as_vm(&self, risk: Option<&String>) -> Result<(), Error> {
-        let Some(cause) = risk.filter(|_| !self.is_watched()) else { return Ok(()) };
-        self.wait_until(cause.clone(), || self.is_exempt() || self.is_watched()).await
-    }
-
-    fn is_exempt(&self) -> bool {
-        local_lease(self.guests).exempt.contains(&self.vmid.into())
-    }
-
-    /// Whether a takeover of the guest waits for this node's watchdog.
-    fn is_watched(&self) -> bool {
-        has_watchdog(self.guests) && local_lease(self.guests).watched.contains(&self.vmid.into())
-    }
-
-    /// Reports the risk until the lease covers it.
-    async fn wait_until(&self, cause: String, is_covered: impl Fn() -> bool) -> Result<(), Error> {
+    /// Reports the `risk` of late writes, if there is one, and waits until the lease covers it.
+    pub(crate) async fn wait(&self, risk: Option<String>) -> Result<(), Error> {
+        let Some(cause) = risk else { return Ok(()) };
         let (guests, vmid) = (self.guests, self.vmid);
         guests.starting_risks.lock().insert(vmid, cause.clone());
         guests.notify_changed(vmid);
         let deadline = Instant::now() + TIMEOUT;
-        while !is_covered() {
+        while !self.is_covered() {
             if Instant::now() >= deadline {
                 return Err(Error::NotExempt { vmid: vmid.get(), cause });
             }
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Whether no node takes the guest over, or a takeover waits for this node's watchdog.
+    fn is_covered(&self) -> bool {
+        let (lease, sid) = (local_lease(self.guests), self.vmid.into());
+        lease.exempt.contains(&sid) || has_watchdog(self.guests) && lease.watched.contains(&sid)
     }
 }
 
@@ -88,12 +74,12 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn a_vm_relies_on_a_watchdog_only_once_its_takeover_waits_for_that() {
+    async fn a_start_relies_on_a_watchdog_only_once_its_takeover_waits_for_that() {
         let (_root, guests) = guests("hp1", &FakeStore::default());
         let (vmid, run_dir) = (Vmid::try_from(100).unwrap(), guests.root.run_dir());
         let (admission, risk) = (Admission::new(&guests, vmid), "scsi0 is on NFS 3".to_owned());
         fs::write(run_dir.join(watchdog::SOCKET), "").unwrap();
-        let mut admitted = pin!(admission.wait_as_vm(Some(&risk)));
+        let mut admitted = pin!(admission.wait(Some(risk)));
         assert!(admitted.as_mut().now_or_never().is_none());
 
         let lease = LocalLease { epoch: 1, watched: [vmid.into()].into(), ..LocalLease::default() };
@@ -122,11 +108,10 @@ mod tests {
                 assert_eq!(early.is_none(), waits, "{case}");
                 lease.exempt.insert(vmid.into());
                 fs::write(run_dir.join(LocalLease::FILE), lease.print()).unwrap();
-                let is_exempt = match early {
+                match early {
                     Some(result) => result.unwrap(),
                     None => admitted.await.unwrap(),
-                };
-                assert_eq!(is_exempt, waits, "{case}");
+                }
                 assert_eq!(
                     mount_protection(&guests, vmid),
                     waits.then_some(MountProtection::Missing),

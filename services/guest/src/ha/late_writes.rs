@@ -82,7 +82,7 @@ pub(crate) async fn admit<'a>(
     let (admission, mut disk) = (Admission::new(guests, vmid), VmConfig::default());
     if guarded_qemu(guests, vmid).is_some() {
         disk.set(key, value);
-        admission.wait_as_vm(examine(guests, &disk).await?.values().next()).await?;
+        admission.wait(examine(guests, &disk).await?.into_values().next()).await?;
     }
     Ok(admission)
 }

@@ -198,7 +198,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        ops::power::life_cycle,
+        ops::power::reboot,
         testing::{FakeStore, guests},
     };
 
@@ -214,11 +214,11 @@ mod tests {
             let lease =
                 LocalLease { until, epoch: 1, guarded: [vmid.into()].into(), ..LocalLease::default() };
             fs::write(guests.root.run_dir().join(LocalLease::FILE), lease.print()).unwrap();
-            assert_eq!(life_cycle::check_reboot(&guests, vmid).await.is_ok(), is_allowed, "{seconds}");
+            assert_eq!(reboot::check_reboot(&guests, vmid).await.is_ok(), is_allowed, "{seconds}");
         }
         for (mode, is_managed) in [(Disarm::Freeze, None), (Disarm::Ignore, Some(false))] {
             configd.put(disarm::PATH, mode.print());
-            assert_eq!(life_cycle::check_reboot(&guests, vmid).await.ok(), is_managed);
+            assert_eq!(reboot::check_reboot(&guests, vmid).await.ok(), is_managed);
         }
     }
 }

@@ -6,19 +6,18 @@ use futures_util::future::try_join_all;
 use quorate_client::Transaction;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
-    guest::{VmConfig, references, runtime::RuntimeFiles, takeover},
+    guest::{VmConfig, VolumeId, references, runtime::RuntimeFiles, takeover},
     ha::{
         Sid,
         status::{self, AgentState, AgentStatus, Fence, ManagerStatus},
     },
 };
-use quorate_types::{Reason, Vmid};
+use quorate_types::{GuestKind, Reason, Vmid};
 use tonic::Code;
 
 use super::{blocklist, fence::is_fenced, volume_marks};
 use crate::{
     error::{Error, VolumeError},
-    ops::power::life_cycle::StartOptions,
     registry::Guests,
 };
 
@@ -84,14 +83,11 @@ pub(crate) async fn fence_previous(
     guests: &Guests,
     vmid: Vmid,
     config: &VmConfig,
-    options: &StartOptions,
+    for_ha: bool,
     has_late_writer: bool,
 ) -> Result<Option<Takeover>, Error> {
-    let fence = if options.for_ha {
-        last_fence(guests, vmid).await?
-    } else {
-        last_recorded_fence(guests, vmid).await?
-    };
+    let fence =
+        if for_ha { last_fence(guests, vmid).await? } else { last_recorded_fence(guests, vmid).await? };
     let is_declared = is_declared(guests, vmid).await?;
     let has_only_files =
         references::active(config).iter().all(|one| one.volume().is_none_or(|it| it.is_file()));
@@ -111,16 +107,42 @@ pub(crate) async fn fence_previous(
     Ok(if is_declared { Some(Takeover::Declared) } else { fence.map(|_| Takeover::Failover) })
 }
 
-/// Leaves a takeover mark for a suspended copy that can reach neither this node nor the storage now. Call this before the VM
-/// runs, but after QEMU has locked its images: a start that fails must not end that copy.
+/// Leaves a takeover mark for a suspended copy that can reach neither this node nor the storage now. Call this after the guest
+/// has locked its images, because a start that fails must not end that copy. A VM must not run before this has succeeded.
+///
+/// It never fails for a container, whose suspended copy cannot resume once it has lost its lock.
+pub(crate) async fn mark(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    kind: GuestKind,
+    config: &VmConfig,
+    for_ha: bool,
+    cause: Takeover,
+) -> Result<(), Error> {
+    if kind == GuestKind::Vm {
+        return mark_images(guests, vmid, config, for_ha, cause).await;
+    }
+    // Only a container on image files can have a suspended copy, which reads the marks.
+    let has_only_files = references::active(config)
+        .iter()
+        .all(|one| !one.is_attached() || one.is_read_only || one.volume().is_some_and(VolumeId::is_file));
+    if !has_only_files {
+        complete(guests, vmid).await;
+    } else if let Err(error) = mark_images(guests, vmid, config, false, cause).await {
+        tracing::warn!(vmid = vmid.get(), %error, "cannot write the takeover mark");
+    }
+    Ok(())
+}
+
+/// Writes the marks now or in the background.
 ///
 /// If an operator has declared the other nodes off, they may never see this config store, so HA's start fails without any mark.
 /// An ordinary failover does not wait for the tools and the cluster lock of block volumes.
-pub(crate) async fn mark_images(
+async fn mark_images(
     guests: &Arc<Guests>,
     vmid: Vmid,
     config: &VmConfig,
-    options: &StartOptions,
+    for_ha: bool,
     cause: Takeover,
 ) -> Result<(), Error> {
     let (id, own) = (rand::random::<u64>(), RuntimeFiles(&guests.guest_run_dir(vmid)).own_mark());
@@ -132,7 +154,7 @@ pub(crate) async fn mark_images(
             return Ok(());
         };
         tracing::warn!(vmid = vmid.get(), error = chain(&error), "cannot write the takeover mark");
-        if is_urgent && options.for_ha && !is_visible {
+        if is_urgent && for_ha && !is_visible {
             return Err(blocked("write the takeover mark", error));
         }
     }
@@ -251,7 +273,6 @@ mod tests {
         let (_root, guests) = guests("hp1", &configd);
         let vmid = Vmid::try_from(100).unwrap();
         let config = VmConfig::parse(b"scsi0: pool:vm-100-disk-0\n").unwrap();
-        let options = StartOptions { for_ha: true, ..StartOptions::default() };
         for (text, is_takeover) in [
             (r#"{"state":"active","guarded":["vm:100"]}"#, false),
             (r#"{"state":"fenced","guarded":["vm:101"]}"#, false),
@@ -261,7 +282,7 @@ mod tests {
             configd.put("nodes/hp2/lrm_status", text);
             let fence = last_fence(&guests, vmid).await.unwrap();
             assert_eq!(is_new(&guests, vmid, fence), is_takeover, "{text}");
-            fence_previous(&guests, vmid, &config, &options, false).await.unwrap();
+            fence_previous(&guests, vmid, &config, true, false).await.unwrap();
             assert!(!is_new(&guests, vmid, fence), "{text}");
         }
     }
@@ -282,9 +303,9 @@ mod tests {
         configd.put("priv/quorate/jobs/takeover/100", "");
         assert_eq!(late_writer(&guests, container).await.unwrap(), None, "it is declared off");
 
-        let (config, outside_ha) = (VmConfig::default(), StartOptions::default());
+        let config = VmConfig::default();
         for expected in [Some(Takeover::Failover), None] {
-            assert_eq!(fence_previous(&guests, vm, &config, &outside_ha, false).await.unwrap(), expected);
+            assert_eq!(fence_previous(&guests, vm, &config, false, false).await.unwrap(), expected);
             forget_fences(&guests, vm).await;
         }
         assert_eq!(last_fence(&guests, container).await.unwrap(), Some(9));
@@ -302,23 +323,22 @@ mod tests {
         let (_root, guests) = guests("hp1", &configd);
         let guest = Vmid::try_from(100).unwrap();
         let config = VmConfig::parse(b"rootfs: ceph:vm-100-disk-0\n").unwrap();
-        let options = StartOptions { for_ha: true, ..StartOptions::default() };
 
         // The storage is unusable, so the attempt to blocklist shows as its error.
         for has_late_writer in [true, false] {
-            let error = fence_previous(&guests, guest, &config, &options, has_late_writer).await.unwrap_err();
+            let error = fence_previous(&guests, guest, &config, true, has_late_writer).await.unwrap_err();
             assert!(quorate_daemon::status::has_reason(&error.into(), Reason::StorageUnusable));
         }
 
         configd.put("priv/lease/101", "node: hp3\nsince: 1\n");
         let status: tonic::Status =
-            fence_previous(&guests, guest, &config, &options, true).await.unwrap_err().into();
+            fence_previous(&guests, guest, &config, true, true).await.unwrap_err().into();
         assert!(quorate_daemon::status::has_reason(&status, Reason::ImageLocked), "{status}");
         assert!(status.message().contains("stop guest 101"), "{status}");
 
         configd.put("priv/quorate/jobs/takeover/100", "");
         assert_eq!(
-            fence_previous(&guests, guest, &config, &options, false).await.unwrap(),
+            fence_previous(&guests, guest, &config, true, false).await.unwrap(),
             Some(Takeover::Declared)
         );
     }
@@ -345,13 +365,12 @@ mod tests {
 
         let _guest_lock = guests.lock_guest(vmid).await;
         let config = VmConfig::parse(format!("{DISK}scsi1: ceph:vm-100-disk-0\n").as_bytes()).unwrap();
-        let options = StartOptions { for_ha: true, ..StartOptions::default() };
-        mark_images(&guests, vmid, &config, &options, Takeover::Failover).await.unwrap();
+        mark_images(&guests, vmid, &config, true, Takeover::Failover).await.unwrap();
         assert!(!mark.exists());
 
         // The Ceph storage is unusable. One mark permits the start, and the declaration stays until all are written.
         configd.put("priv/quorate/jobs/takeover/100", "");
-        let error = fence_previous(&guests, vmid, &config, &options, false).await.unwrap_err();
+        let error = fence_previous(&guests, vmid, &config, true, false).await.unwrap_err();
         assert!(quorate_daemon::status::has_reason(&error.into(), Reason::StorageUnusable));
         let parse = |text: &str| VmConfig::parse(text.as_bytes()).unwrap();
         for (config, starts, stays) in [
@@ -359,7 +378,7 @@ mod tests {
             (config, true, true),
             (parse(DISK), true, false),
         ] {
-            let marked = mark_images(&guests, vmid, &config, &options, Takeover::Declared).await;
+            let marked = mark_images(&guests, vmid, &config, true, Takeover::Declared).await;
             assert_eq!((marked.is_ok(), mark.exists()), (starts, starts), "{config}");
             assert_eq!(is_declared(&guests, vmid).await.unwrap(), stays, "{config}");
         }

@@ -11,7 +11,7 @@
 //! | `console/` | displays, serial ports and sessions in containers |
 //!
 //! In each folder, `vm` and `container` hold what differs between the two. A VM start goes through `power/mod.rs`,
-//! `power/life_cycle.rs` and `power/vm.rs`.
+//! `power/start.rs` and `power/vm.rs`.
 
 pub(crate) mod backup;
 pub(crate) mod clone;

@@ -4,68 +4,29 @@ use std::{sync::Arc, time::Duration};
 
 use quorate_client::Transaction;
 use quorate_daemon::clock::now;
-use quorate_formats::{
-    guest::{Lease, lease},
-    paths,
-};
+use quorate_formats::guest::{Lease, lease};
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
-use super::{Guests, LoadedConfig};
-use crate::{
-    error::Error,
-    ha::{self, HaState},
-};
+use super::Guests;
+use crate::error::Error;
 
 /// Interval between attempts to release stale leases.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Attempts of a transaction that conflicts on the lease file or on the HA resources.
-const ATTEMPTS: usize = 16;
 
-/// Acquires a guest's lease. The same transaction checks the configuration's version, or writes `changed`.
+/// Adds this node's claim of a guest's lease to a transaction, which then fails if the lease has changed meanwhile.
 ///
 /// # Errors
-/// [`Error::LeaseHeld`]; [`Error::LeaseInvalid`]; [`Error::HaManaged`] if HA has begun to manage the guest since `ha` was read;
-/// [`Error::ConfigStore`] without quorum, or if `ha` is outdated for a managed guest, whose start the agent retries.
-pub(crate) async fn acquire(
-    guests: &Guests,
-    vmid: Vmid,
-    loaded: &LoadedConfig,
-    changed: Option<String>,
-    mut ha: HaState,
-) -> Result<(), Error> {
+/// [`Error::LeaseHeld`]; [`Error::LeaseInvalid`].
+pub(crate) async fn stage(guests: &Guests, vmid: Vmid, transaction: &mut Transaction) -> Result<(), Error> {
     guests.store.ensure_dir(lease::DIRECTORY).await?;
-    let path = lease::path(vmid);
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
-        ha::withdraw_guard_claim(guests, vmid, ha).await?;
-        let (held, version) = holder(guests, vmid).await?;
-        if let Some(node) = held.filter(|node| *node != guests.node) {
-            return Err(Error::LeaseHeld { vmid: vmid.get(), node });
-        }
-        let config_path = guests.config_path(loaded.kind, vmid);
-        let mut transaction = Transaction::default();
-        match &changed {
-            Some(text) => transaction.put(config_path, text.clone(), Some(loaded.version)),
-            None => transaction.check(config_path, loaded.version),
-        }
-        let ours = Lease { node: guests.node.clone(), since: now() };
-        transaction.put(&path, ours.print_started(Some(ours.since)), Some(version));
-        // A guest that is added to HA concurrently would run without a guard.
-        transaction.check(paths::HA_RESOURCES, ha.version);
-        match guests.store.transact(transaction).await {
-            Ok(_) => return Ok(()),
-            Err(error) if attempt < ATTEMPTS && is_conflict_on(&error, &path) => {}
-            // The change may concern only other guests.
-            Err(error)
-                if attempt < ATTEMPTS && !ha.is_managed && is_conflict_on(&error, paths::HA_RESOURCES) =>
-            {
-                ha = ha::check_ha(guests, vmid, false).await?;
-            }
-            Err(error) => return Err(error.into()),
-        }
+    let (held, version) = holder(guests, vmid).await?;
+    if let Some(node) = held.filter(|node| *node != guests.node) {
+        return Err(Error::LeaseHeld { vmid: vmid.get(), node });
     }
+    let ours = Lease { node: guests.node.clone(), since: now() };
+    transaction.put(lease::path(vmid), ours.print_started(Some(ours.since)), Some(version));
+    Ok(())
 }
 
 /// The holder of a guest's lease according to this node's replica, and the file's version, which is 0 if there is none.
@@ -83,13 +44,6 @@ pub(crate) async fn restore(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     guests.store.ensure_dir(lease::DIRECTORY).await?;
     let ours = Lease { node: guests.node.clone(), since: now() };
     Ok(guests.store.compare_and_swap(&lease::path(vmid), ours.print(), 0).await.map(drop)?)
-}
-
-/// Whether a transaction was rejected because this file was created, changed or deleted since it was read.
-fn is_conflict_on(error: &quorate_client::Error, path: &str) -> bool {
-    let info = quorate_daemon::status::reason(error.status());
-    error.is_conflict()
-        && info.is_some_and(|info| info.metadata.get("path").is_some_and(|found| found == path))
 }
 
 /// Whether a node is a member of the ring.
@@ -160,10 +114,7 @@ async fn sweep(guests: &Guests) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        ha::check_ha,
-        testing::{FakeStore, guests},
-    };
+    use crate::testing::{FakeStore, guests};
 
     #[tokio::test]
     async fn a_busy_guest_does_not_delay_the_release_of_other_leases() {
@@ -182,79 +133,5 @@ mod tests {
         drop(guest_lock);
         sweep(&guests).await.unwrap();
         assert_eq!(configd.text("priv/lease/100"), None);
-    }
-
-    #[tokio::test]
-    async fn an_invalid_lease_is_not_taken_for_a_free_one() {
-        let configd = FakeStore::default();
-        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
-        configd.put("priv/lease/100", "node: hp2\n");
-        let (_root, guests) = guests("hp1", &configd);
-        let vmid = Vmid::try_from(100).unwrap();
-        let loaded = guests.load_config(vmid).await.unwrap();
-        let ha = check_ha(&guests, vmid, false).await.unwrap();
-
-        assert!(matches!(acquire(&guests, vmid, &loaded, None, ha).await, Err(Error::LeaseInvalid(100))));
-        assert_eq!(configd.text("priv/lease/100").unwrap(), "node: hp2\n");
-        configd.remove("priv/lease/100");
-        acquire(&guests, vmid, &loaded, None, ha).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn a_concurrent_change_of_the_ha_resources_stops_only_the_start_of_the_added_guest() {
-        let configd = FakeStore::default();
-        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
-        let (_root, guests) = guests("hp1", &configd);
-        let vmid = Vmid::try_from(100).unwrap();
-        let loaded = guests.load_config(vmid).await.unwrap();
-        let ha = check_ha(&guests, vmid, false).await.unwrap();
-
-        configd.put(paths::HA_RESOURCES, "vm: 100\n");
-        assert!(matches!(acquire(&guests, vmid, &loaded, None, ha).await, Err(Error::HaManaged(100))));
-        assert_eq!(configd.text("priv/lease/100"), None);
-
-        configd.put(paths::HA_RESOURCES, "vm: 101\n");
-        acquire(&guests, vmid, &loaded, None, ha).await.unwrap();
-        assert_eq!(holder(&guests, vmid).await.unwrap().0.as_deref(), Some("hp1"));
-    }
-
-    #[test]
-    fn a_file_that_was_created_or_deleted_is_a_conflict_too() {
-        use quorate_types::Reason;
-        use tonic::Code;
-
-        for (code, reason, expected) in [
-            (Code::Aborted, Reason::VersionMismatch, true),
-            (Code::AlreadyExists, Reason::AlreadyExists, true),
-            (Code::NotFound, Reason::NotFound, true),
-            (Code::ResourceExhausted, Reason::TreeFull, false),
-        ] {
-            let status = quorate_daemon::status::error(code, reason, "rejected", [("path", "a")]);
-            let error = quorate_client::Error::from(status);
-            assert_eq!(is_conflict_on(&error, "a"), expected, "{code:?}");
-            assert!(!is_conflict_on(&error, "b"), "{code:?}");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_guest_that_starts_without_a_guard_is_no_longer_listed_as_guarded() {
-        for (resources, guarded) in [
-            ("vm: 100\n", r#"["vm:100","vm:101"]"#),
-            ("vm: 100\n\tstate ignored\n", r#"["vm:101"]"#),
-            ("vm: 101\n", r#"["vm:101"]"#),
-        ] {
-            let configd = FakeStore::default();
-            configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
-            configd.put("nodes/hp1/lrm_status", r#"{"state":"fenced","guarded":["vm:100","vm:101"]}"#);
-            configd.put(paths::HA_RESOURCES, resources);
-            let (_root, guests) = guests("hp1", &configd);
-            let vmid = Vmid::try_from(100).unwrap();
-            let loaded = guests.load_config(vmid).await.unwrap();
-
-            acquire(&guests, vmid, &loaded, None, ha::state_of(&guests, vmid).await.unwrap()).await.unwrap();
-
-            let status = configd.text("nodes/hp1/lrm_status").unwrap();
-            assert!(status.contains(guarded) && status.contains("fenced"), "{resources}: {status}");
-        }
     }
 }

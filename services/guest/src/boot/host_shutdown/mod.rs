@@ -17,7 +17,7 @@ use super::onboot;
 use crate::{
     error::Error,
     ha::fence::{is_fenced, kill_fenced},
-    ops::power::{hookscript, life_cycle},
+    ops::power::{hookscript, stop},
     registry::Guests,
 };
 
@@ -132,7 +132,7 @@ async fn shut_down(guests: &Guests, vmid: Vmid, timeout: Duration) -> Option<Str
 async fn power_down(guests: &Guests, vmid: Vmid, timeout: Duration) -> Result<bool, Error> {
     if is_fenced(guests, vmid) {
         // Another node may have taken it over, so it must not run again.
-        return life_cycle::stop(guests, vmid, true, true).await;
+        return stop::stop(guests, vmid, true, true).await;
     }
     let guest_lock = guests.lock_guest(vmid).await;
     if let Some(vm) = guests.vm(vmid) {
@@ -144,5 +144,5 @@ async fn power_down(guests: &Guests, vmid: Vmid, timeout: Duration) -> Result<bo
             return Ok(true);
         }
     }
-    life_cycle::power_down(guests, vmid, guest_lock, timeout, true).await
+    stop::power_down(guests, vmid, guest_lock, timeout, true).await
 }

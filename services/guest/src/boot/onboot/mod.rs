@@ -5,7 +5,6 @@
 //! that were stopped since. It lists the guests that still wait for a storage.
 
 mod queue;
-mod storages;
 
 use std::{
     collections::BTreeSet,
@@ -30,13 +29,13 @@ use quorate_types::Vmid;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::storages::{blame_storage, has_offline_storage};
-use self::{queue::Queue, storages::Offline};
+use self::queue::Queue;
 use super::hold::Resume;
 use crate::{
+    checks::storages::Offline,
     error::Error,
     ha,
-    ops::power::life_cycle::{self, StartOptions},
+    ops::power::start::{self, StartOptions},
     registry::{Guests, members::is_member},
 };
 
@@ -389,7 +388,7 @@ async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<bool, Error> {
             return Ok(false);
         }
         let options = StartOptions { is_restart: true, ..StartOptions::default() };
-        let started = life_cycle::start_holding_lock(guests, vmid, options).await;
+        let started = start::start_holding_lock(guests, vmid, options).await;
         drop(guest_lock);
         match started {
             Err(Error::Locked { lock, .. })

@@ -9,7 +9,10 @@ use quorate_types::{Reason, Vmid};
 use crate::{
     engine,
     error::Error,
-    ops::power::life_cycle::{self, StartOptions},
+    ops::power::{
+        start::{self, StartOptions},
+        stop,
+    },
     registry::Guests,
     task::Task,
 };
@@ -41,7 +44,7 @@ pub(crate) async fn shut_down(
     task.operation.save(Record { restart, ..task.operation.record() }).await?;
     guests.tasks.request_restart(vmid)?;
     task.progress.log("shutting down the guest (stop mode)");
-    life_cycle::shut_down(guests, vmid, timeout, false, true, false)
+    stop::shut_down(guests, vmid, timeout, false, true, false)
         .await
         .map(drop)
         .inspect_err(|_| guests.tasks.forget_restart(vmid))
@@ -84,7 +87,7 @@ pub(crate) async fn start_again(
     if !options.paused {
         task.progress.log("restarting the guest");
     }
-    life_cycle::start_holding_lock(guests, vmid, options).await.map(|()| true)
+    start::start_holding_lock(guests, vmid, options).await.map(|()| true)
 }
 
 /// Records the result of an operation's own start, which stays due only if a later attempt may succeed.
@@ -110,7 +113,7 @@ pub(crate) async fn restart(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Erro
         vm.execute("cont", serde_json::Value::Null).await?;
         vm.query_status().await.map_err(Error::qmp(vmid))?;
     } else if !guests.is_running(vmid) {
-        let started = life_cycle::start_holding_lock(guests, vmid, start_options()).await;
+        let started = start::start_holding_lock(guests, vmid, start_options()).await;
         started.inspect_err(|error| note_failed_restart(guests, vmid, error))?;
     }
     Ok(())

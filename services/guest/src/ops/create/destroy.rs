@@ -21,7 +21,7 @@ use crate::{
     ha::{check_not_ha_resource, takeover},
     ops::{
         disk::templates,
-        power::{life_cycle, through_ha::stop_through_ha},
+        power::{stop, through_ha::stop_through_ha},
     },
     registry::{Guests, config::check_lock, creation},
     replication::{
@@ -126,7 +126,7 @@ pub(crate) async fn stop_for_destroy(
     let users = guests.volumes.users_of(&volumes).await?;
     volumes.iter().try_for_each(|volume| users.check(volume, Some(vmid)))?;
     guests.volumes.check_no_overlays(&volumes).await?;
-    match life_cycle::stop(guests, vmid, skip_lock, false).await {
+    match stop::stop(guests, vmid, skip_lock, false).await {
         Err(Error::HaManaged(_)) if purge => {
             stop_through_ha(guests, vmid, Duration::ZERO, true, skip_lock).await
         }

@@ -21,7 +21,7 @@ use crate::{
     engine::Reservation,
     error::Error,
     ops::{
-        power::life_cycle::{self, StartOptions},
+        power::start::{self, StartOptions},
         setup,
     },
     registry::{
@@ -52,7 +52,7 @@ pub(crate) async fn create(
     // Before the start, whose failure keeps the guest.
     let inherited = vmid::inherited(guests, vmid).await;
     if request.start {
-        life_cycle::start(guests, vmid, StartOptions::default()).await?;
+        start::start(guests, vmid, StartOptions::default()).await?;
     }
     let mut warnings = settings::warnings(guests, vmid).await?;
     warnings.extend(inherited);

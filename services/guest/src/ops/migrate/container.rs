@@ -25,7 +25,7 @@ use super::ID;
 use crate::{
     error::{Error, VolumeError},
     ha,
-    ops::power::life_cycle::{self, StartOptions},
+    ops::power::start::{self, StartOptions},
     registry::{Guests, LoadedConfig},
 };
 
@@ -140,7 +140,7 @@ pub(crate) async fn finish_container_migration(
     if !loaded.config.flag(RESTART) {
         return Ok(());
     }
-    match life_cycle::start_holding_lock(
+    match start::start_holding_lock(
         guests,
         vmid,
         StartOptions { was_running: true, ..StartOptions::default() },

@@ -1,6 +1,6 @@
 //! Target side of a migration. The incoming QEMU resumes only after the config store shows that this node owns the VM.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use guest_core::command_line::Running;
 use guestd_qemu::vm::{self, Vm};
@@ -25,7 +25,7 @@ use crate::{
         vm::{LaunchOptions, launch},
     },
     registry::{Guests, lease},
-    replication::sync,
+    replication::sync::{self, Purpose},
 };
 
 /// Starts a QEMU that waits for an incoming migration.
@@ -55,18 +55,11 @@ pub(crate) async fn start_incoming(
     if has_hooks {
         hookscript::run_hook(guests, vmid, &config, Phase::PreStart).await?;
     }
-    let what = LaunchOptions {
-        vmid,
-        config: &config,
-        resumed,
-        incoming: Some(request.migration_id.clone()),
-        guard_epoch,
-        timeout: std::time::Duration::ZERO,
-    };
-    let vm = match request.swaps_replica {
-        true => sync::receive(guests, vmid, &request.migration_id, what).await?,
-        false => launch(guests, what).await?,
-    };
+    let id = &request.migration_id;
+    let purpose = if request.swaps_replica { Purpose::ReceiveOnReplica(id) } else { Purpose::Receive(id) };
+    let options =
+        LaunchOptions { vmid, config: &config, resumed, purpose, guard_epoch, timeout: Duration::ZERO };
+    let vm = launch(guests, options).await?;
     if has_hooks {
         hookscript::run_hook(guests, vmid, &config, Phase::PostStart).await?;
     }

@@ -13,7 +13,10 @@ use quorate_types::{Reason, Vmid};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::life_cycle::{self, StartOptions};
+use super::{
+    start::{self, StartOptions},
+    stop,
+};
 use crate::{error::Error, ha, registry::Guests, task::ProgressSink};
 
 /// One run over many guests.
@@ -40,7 +43,7 @@ impl Bulk {
             self.check_cancelled()?;
             self.progress.log(format!("starting guest {}", step.vmid));
             delay = Duration::ZERO;
-            match life_cycle::start(&self.guests, step.vmid, StartOptions::default()).await {
+            match start::start(&self.guests, step.vmid, StartOptions::default()).await {
                 Ok(()) => delay = step.then_wait,
                 Err(Error::Running(_)) => {}
                 Err(error) => self.fail(step.vmid, &error),
@@ -74,7 +77,7 @@ impl Bulk {
             let (guests, progress) = (&self.guests, &self.progress);
             let shut_down = |(vmid, timeout): (Vmid, Duration)| async move {
                 progress.log(format!("shutting down guest {vmid}"));
-                (vmid, life_cycle::shut_down(guests, vmid, timeout, request.force_stop, false, false).await)
+                (vmid, stop::shut_down(guests, vmid, timeout, request.force_stop, false, false).await)
             };
             let all = join_all(first.into_iter().map(shut_down).collect::<Vec<_>>());
             let outcomes = self.cancelled.run_until_cancelled(all).await;

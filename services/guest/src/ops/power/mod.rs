@@ -1,9 +1,21 @@
 //! Starting, stopping and rebooting a guest, directly or through HA.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `start.rs`, `lease.rs` | the start of both kinds of guest, and its first transaction |
+//! | `vm.rs`, `container.rs` | the plan and the launch of each kind |
+//! | `stop.rs`, `reboot.rs`, `control.rs` | shutdown and stop; reboot; suspend, resume and reset |
+//! | `hookscript.rs` | the script around a start and a stop |
+//! | `through_ha.rs`, `bulk.rs` | the same requests for a guest that HA manages, and for all guests of the node |
 
 pub(crate) mod bulk;
 pub(crate) mod container;
+pub(crate) mod control;
 pub(crate) mod hookscript;
-pub(crate) mod life_cycle;
+mod lease;
+pub(crate) mod reboot;
+pub(crate) mod start;
+pub(crate) mod stop;
 pub(crate) mod through_ha;
 pub(crate) mod vm;
 
@@ -12,12 +24,11 @@ use std::{sync::Arc, time::Duration};
 use quorate_daemon::status;
 use quorate_formats::ha::resources::RequestedState;
 use quorate_proto::guest::v1 as api;
-use quorate_types::{Reason, Vmid};
+use quorate_types::{GuestKind, Reason, Vmid};
 use tonic::Code;
 
 use self::{
-    container::reboot_container,
-    life_cycle::StartOptions,
+    start::StartOptions,
     through_ha::{is_being_stopped, queue_for_ha, start_through_ha, stop_through_ha},
 };
 use crate::{checks::settings, error::Error, ha, ops::recover, registry::Guests};
@@ -37,7 +48,7 @@ pub(crate) async fn start(
     let (is_restart, mut warnings) = (taken.is_some(), taken.unwrap_or_default());
     let timeout = Duration::from_millis(timeout_ms);
     let options = StartOptions { skip_lock, paused, for_ha, timeout, is_restart, ..StartOptions::default() };
-    let mut started = life_cycle::start(guests, vmid, options).await;
+    let mut started = start::start(guests, vmid, options).await;
     if matches!(started, Err(Error::Running(_))) && !for_ha && is_being_stopped(guests, vmid).await? {
         started = Err(Error::HaManaged(vmid.get()));
     }
@@ -82,7 +93,7 @@ pub(crate) async fn shut_down(
     if skip_lock {
         guests.tasks.note_stop(vmid);
     }
-    let forced = match life_cycle::shut_down(guests, vmid, timeout, force_stop, skip_lock, for_ha).await {
+    let forced = match stop::shut_down(guests, vmid, timeout, force_stop, skip_lock, for_ha).await {
         Err(Error::HaManaged(_)) if request.queue_for_ha => {
             queue_for_ha(guests, vmid, RequestedState::Stopped).await?;
             return Ok(api::ShutdownResponse { queued_for_ha: true, ..Default::default() });
@@ -101,7 +112,7 @@ pub(crate) async fn stop(
     vmid: Vmid,
     request: api::StopRequest,
 ) -> Result<api::StopResponse, Error> {
-    let was_running = match life_cycle::stop(guests, vmid, request.skip_lock, request.for_ha).await {
+    let was_running = match stop::stop(guests, vmid, request.skip_lock, request.for_ha).await {
         Err(Error::HaManaged(_)) if request.queue_for_ha => {
             queue_for_ha(guests, vmid, RequestedState::Stopped).await?;
             return Ok(api::StopResponse { queued_for_ha: true, ..Default::default() });
@@ -123,10 +134,9 @@ pub(crate) async fn reboot(
     request: api::RebootRequest,
 ) -> Result<api::RebootResponse, Error> {
     let timeout = shutdown_timeout(request.timeout_ms);
-    match request.r#type() {
-        api::GuestType::Container => reboot_container(guests, vmid, timeout).await?,
-        _ => life_cycle::reboot(guests, vmid, timeout).await?,
-    }
+    let kind =
+        if request.r#type() == api::GuestType::Container { GuestKind::Container } else { GuestKind::Vm };
+    reboot::reboot(guests, vmid, kind, timeout).await?;
     Ok(api::RebootResponse { warnings: settings::warnings(guests, vmid).await? })
 }
 

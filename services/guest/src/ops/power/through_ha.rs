@@ -13,7 +13,7 @@ use quorate_types::Vmid;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::life_cycle;
+use super::{reboot, stop};
 use crate::{
     error::{Error, HostError, VmError},
     ha::{self, check_ha_armed},
@@ -66,7 +66,7 @@ pub(crate) async fn stop_through_ha(
     while guests.is_running(vmid) && pause_until(vmid, limit).await? {}
     match (guests.is_running(vmid), force) {
         (false, _) => Ok(false),
-        (true, true) => life_cycle::stop(guests, vmid, skip_lock, true).await,
+        (true, true) => stop::stop(guests, vmid, skip_lock, true).await,
         (true, false) => Err(HostError::ShutdownTimeout { vmid: vmid.get(), timeout }.into()),
     }
 }
@@ -103,7 +103,7 @@ pub(crate) async fn check_start_after_rollback(guests: &Guests, vmid: Vmid) -> R
     if !service.is_some_and(|service| service.state == State::Started && service.node == guests.node) {
         return Err(Error::HaNotStarted(vmid.get()));
     }
-    life_cycle::check_ha_covers(guests, vmid).await
+    reboot::check_ha_covers(guests, vmid).await
 }
 
 async fn request_state(

@@ -1,4 +1,4 @@
-//! The checks before a VM starts, and the launch of its QEMU.
+//! A VM's part of a [start](super::start): the plan of its command line, and the launch of its QEMU.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,22 +10,22 @@ use guestd_qemu::{
 };
 use quorate_formats::guest::{VmConfig, cloud_init, drive, network, settings};
 use quorate_types::{GuestKind, Vmid};
+use serde_json::Value;
 
+use super::start::{self, StartOptions};
 use crate::{
     checks::{self, firewall},
     error::Error,
     ha::{exemption::Admission, late_writes},
     ops::{
-        cloud_init::{cloud_init_data, future_cloud_init_image, generate_cloud_init},
+        cloud_init::{cloud_init_data, future_cloud_init_image, generate_cloud_init, instance_id},
         configure::change::apply_supported_pending,
-        disk::templates,
     },
     registry::{Guests, supervisor},
-    replication::sync,
+    replication::sync::{self, Purpose},
 };
 
 /// The parameters of a QEMU start.
-#[derive(Clone)]
 pub(crate) struct LaunchOptions<'a> {
     /// The guest.
     pub(crate) vmid: Vmid,
@@ -33,27 +33,56 @@ pub(crate) struct LaunchOptions<'a> {
     pub(crate) config: &'a VmConfig,
     /// The hardware of the memory that it is about to load, if any.
     pub(crate) resumed: Option<Running>,
-    /// The ID of the incoming migration, if QEMU is to wait for one.
-    pub(crate) incoming: Option<String>,
+    /// Whether QEMU is to run the guest, or to wait for a migration.
+    pub(crate) purpose: Purpose<'a>,
     /// For an HA-managed VM: the lease epoch that its guard is bound to.
     pub(crate) guard_epoch: Option<u64>,
     /// The time that QEMU gets to start, if more than the default for `config`.
     pub(crate) timeout: Duration,
 }
 
-/// Starts QEMU, paused. The caller completes the start with [`Vm::mark_started`]. On failure, no process is left.
-pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> Result<Arc<Vm>, Error> {
-    Box::pin(sync::launch(guests, options)).await
+/// Turns a configuration into that of the next start, and returns whether it has changed.
+pub(super) fn update_config(guests: &Guests, config: &mut VmConfig, options: &StartOptions) -> bool {
+    let is_applied = !options.keeps_pending && apply_supported_pending(config);
+    is_applied | instance_id::pin(guests, config) | cloud_init::pending::clear(config)
 }
 
-/// The part of [`launch`] after replication has permitted it, and has chosen the block graph.
-pub(crate) async fn launch_qemu(
+/// Starts QEMU, paused, with the block graph that replication permits. On failure, no process is left.
+pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> Result<Arc<Vm>, Error> {
+    let mut permit =
+        Box::pin(sync::permit_launch(guests, options.vmid, options.config, options.purpose)).await?;
+    loop {
+        match Box::pin(launch_qemu(guests, &options, permit.graph())).await {
+            Ok(vm) => return permit.launched(guests, &vm).await.map(|()| vm),
+            Err(_) if permit.failed(guests).await? => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Completes the start of a VM that was launched paused, and lets it run if `runs` is set.
+pub(crate) async fn complete_start(vm: &Vm, runs: bool) -> Result<(), Error> {
+    // This is stored before `cont`. After a crash, guestd kills a VM that is still starting, and resumes one that it had paused.
+    if let Err(error) = vm.mark_started(runs) {
+        vm.terminate().await?;
+        return Err(error.into());
+    }
+    if runs {
+        vm.execute("cont", Value::Null).await?;
+        vm.set_paused_by_daemon(false)?;
+        vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
+    }
+    Ok(())
+}
+
+async fn launch_qemu(
     guests: &Arc<Guests>,
-    options: LaunchOptions<'_>,
-    replication: Option<replication::State>,
+    options: &LaunchOptions<'_>,
+    graph: Option<replication::State>,
 ) -> Result<Arc<Vm>, Error> {
-    let LaunchOptions { vmid, config, resumed, incoming, guard_epoch, timeout } = options;
-    let plan = plan(guests, vmid, config, resumed, incoming.is_some(), replication).await?;
+    let &LaunchOptions { vmid, config, purpose, guard_epoch, timeout, .. } = options;
+    let incoming = purpose.migration_id().map(str::to_owned);
+    let plan = plan(guests, vmid, config, options.resumed.clone(), incoming.is_some(), graph).await?;
     plan.check_writers(&guests.volumes).await?;
     firewall::check(guests, GuestKind::Vm, vmid, config).await?;
     if incoming.is_none() {
@@ -62,7 +91,7 @@ pub(crate) async fn launch_qemu(
     let risks =
         if guard_epoch.is_some() { late_writes::examine(guests, config).await? } else { Default::default() };
     let admission = Admission::new(guests, vmid);
-    admission.wait_as_vm(risks.values().next()).await?;
+    admission.wait(risks.values().next().cloned()).await?;
     let node = &guests.storages.node;
     let launched =
         guestd_qemu::launch::launch(node, &guests.vms, plan, config, incoming, guard_epoch, timeout);
@@ -110,24 +139,16 @@ pub(crate) async fn next_command_line(guests: &Guests, vmid: Vmid) -> Result<Vec
     Ok(plan(guests, vmid, &config, None, false, None).await?.words())
 }
 
-/// Fails if the values, the disks, the devices or the firewall of a running VM would keep it from starting again.
-pub(crate) async fn check_restart(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
-    check_start(guests, vmid, config, None).await?;
-    firewall::check(guests, GuestKind::Vm, vmid, config).await
-}
-
-async fn check_start(
+/// Fails if the values, the disks or the devices of `next`, which has no pending changes, would keep a VM from starting.
+pub(super) async fn check_plan(
     guests: &Guests,
     vmid: Vmid,
-    config: &VmConfig,
+    next: &VmConfig,
     resumed: Option<Running>,
 ) -> Result<(), Error> {
-    templates::check_startable(guests, vmid, config).await?;
-    let mut next = config.clone();
-    settings::apply_supported_pending(GuestKind::Vm, &mut next);
-    settings::check_runnable(&next).map_err(Error::setting(vmid))?;
-    sync::check_start(guests, vmid, &next).await?;
-    plan(guests, vmid, &next, resumed, false, None).await.map(drop)
+    settings::check_runnable(next).map_err(Error::setting(vmid))?;
+    sync::check_start(guests, vmid, next).await?;
+    plan(guests, vmid, next, resumed, false, None).await.map(drop)
 }
 
 /// Fails if a VM whose configuration is `now` could not start after a rollback to `next`.
@@ -139,7 +160,7 @@ pub(crate) async fn check_rollback(
     resumed: Option<Running>,
 ) -> Result<(), Error> {
     checks::settings::check(vmid, GuestKind::Vm, next)?;
-    check_start(guests, vmid, next, resumed).await?;
+    start::check_plan(guests, vmid, GuestKind::Vm, next, resumed).await?;
     // filterd has rules only for the NICs of the current configuration.
     let mut known = next.clone();
     for key in network::nics(next)?.iter().map(|nic| format!("net{}", nic.number)) {
@@ -155,14 +176,10 @@ mod tests {
     use std::fs;
 
     use guestd_qemu::isolation::{describe, nics_to_isolate};
-    use serde_json::Value;
 
     use super::*;
     use crate::{
-        ops::{
-            migrate,
-            power::life_cycle::{self, StartOptions},
-        },
+        ops::{migrate, power::stop},
         testing::{FakeStore, guests},
     };
 
@@ -179,14 +196,14 @@ mod tests {
         configd.put("nodes/hp1/qemu-server/100.conf", text);
         let restart = StartOptions { was_running: true, paused: true, ..StartOptions::default() };
 
-        life_cycle::start(&guests, vmid, restart).await.unwrap();
+        start::start(&guests, vmid, restart).await.unwrap();
         let request = quorate_proto::guest::v1::BeginMigrationRequest {
             vmid: 100,
             migration_id: "m-1".into(),
             ..Default::default()
         };
         let begun = migrate::source::begin_migration(&guests, &request).await;
-        life_cycle::stop(&guests, vmid, true, false).await.unwrap();
+        stop::stop(&guests, vmid, true, false).await.unwrap();
 
         let trace = fs::read_to_string(trace).unwrap();
         let commands =

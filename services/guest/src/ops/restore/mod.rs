@@ -40,7 +40,7 @@ use crate::{
             archives::DUMP, compression::Decompressor, retention, stream::Inlet, vma_writer::CopyError,
         },
         disk::templates,
-        power::life_cycle::{self, StartOptions},
+        power::start::{self, StartOptions},
         snapshot::{native, vm::memory},
     },
     registry::{Guests, vmid::inherited},
@@ -155,7 +155,7 @@ async fn restore_from(
     task.run(restorer.replace(kind, archive)).await?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     guests.cluster_log(Priority::Info, format!("guest {vmid} was restored from {name}")).await;
-    if request.start { life_cycle::start(guests, vmid, StartOptions::default()).await } else { Ok(()) }
+    if request.start { start::start(guests, vmid, StartOptions::default()).await } else { Ok(()) }
 }
 
 /// The request for [`restore`] that restores a container.

@@ -34,7 +34,7 @@ use crate::{
         disk::check_not_template,
         kind_of,
         power::{
-            life_cycle::{self, StartOptions},
+            start::{self, StartOptions},
             through_ha,
         },
     },
@@ -221,9 +221,7 @@ pub(crate) async fn roll_back_holding_lock(
     }
     match reverted {
         Reverted::Vm(disks) if has_memory => vm::resume(guests, operation, named, disks, options).await,
-        _ if start => {
-            record_restart(guests, vmid, life_cycle::start_holding_lock(guests, vmid, options).await)
-        }
+        _ if start => record_restart(guests, vmid, start::start_holding_lock(guests, vmid, options).await),
         _ => Ok(()),
     }
 }

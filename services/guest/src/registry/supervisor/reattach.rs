@@ -189,7 +189,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        ops::power::life_cycle,
+        ops::power::stop,
         testing::{FakeStore, guests},
     };
 
@@ -224,8 +224,7 @@ mod tests {
         reattach_all(&guests).await;
 
         let stopped =
-            tokio::time::timeout(Duration::from_secs(20), life_cycle::stop(&guests, vmid, false, false))
-                .await;
+            tokio::time::timeout(Duration::from_secs(20), stop::stop(&guests, vmid, false, false)).await;
 
         let stopped = stopped.map_err(|_| child.kill());
         child.wait().unwrap();

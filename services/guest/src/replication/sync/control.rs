@@ -14,10 +14,11 @@ use quorate_daemon::{
     clock::{now, since_boot},
     telemetry::chain,
 };
+use quorate_formats::guest::VmConfig;
 use quorate_types::{Reason, Vmid};
 use replication_core::{
     Cause, Mismatch, Record, State,
-    primary::{Action, Graph, Intent, Outcome},
+    primary::{Action, Graph, Intent, Launch, Outcome},
 };
 use tokio::sync::OwnedMutexGuard;
 
@@ -30,7 +31,6 @@ use super::{
 };
 use crate::{
     error::Error,
-    ops::power::vm::{LaunchOptions, launch_qemu},
     registry::Guests,
     replication::{
         rejected,
@@ -75,53 +75,149 @@ fn busy(vmid: Vmid) -> Error {
     rejected(vmid, Reason::ReplicationBusy, cause)
 }
 
-/// Starts QEMU, paused, in the way that the guest's record allows. The caller holds the guest lock and, unless QEMU is to
-/// receive a migration, has just taken the lease, so this node's replica of the store is up to date.
-pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> Result<Arc<Vm>, Error> {
-    let (vmid, is_incoming) = (options.vmid, options.incoming.is_some());
-    super::ops::guard::check_borrowed(guests, vmid, options.config).await?;
-    let has_record = store::sync_record(guests, vmid, Read::Local).await?.is_some()
-        || !is_incoming && upkeep::create_record(guests, vmid).await?;
-    if !has_record {
-        return launch_qemu(guests, options, None).await;
-    }
-    let driver = Driver::of(guests, vmid);
-    let mut machine = driver.machine.lock().await;
-    let required = store::selection(guests, vmid, options.config).await?.required();
-    let disks = eligibility::disks(guests, vmid, options.config).await;
-    if is_incoming {
-        // The migration copies the disks, and its commit makes the replica stale.
-        witness::remove(guests, vmid, &driver.export(guests).await).await?;
-        let state = match disks {
-            Ok(disks) => Some(qemu::State::new(disks, local::identity(guests, &required).await?, None)),
-            Err(Error::Replication { .. }) => None,
-            Err(error) => return Err(error),
-        };
-        return launch_qemu(guests, options, state).await;
-    }
-    prepare(guests, &driver, required).await?;
-    match disks {
-        Ok(disks) => start(guests, &driver, &mut machine, options, (Intent::Run, &disks)).await,
-        Err(Error::Replication { .. }) if upkeep::is_inactive(guests, vmid).await? => {
-            withdraw(guests, &driver, &mut machine).await?;
-            launch_qemu(guests, options, None).await
+/// What a QEMU is launched for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose<'a> {
+    /// It runs the guest.
+    Run,
+    /// It receives the migration with this ID, which copies any local disks.
+    Receive(&'a str),
+    /// It receives the migration with this ID on the replica's volumes.
+    ReceiveOnReplica(&'a str),
+}
+
+impl<'a> Purpose<'a> {
+    /// The ID of the migration that QEMU waits for.
+    pub(crate) const fn migration_id(self) -> Option<&'a str> {
+        match self {
+            Self::Run => None,
+            Self::Receive(id) | Self::ReceiveOnReplica(id) => Some(id),
         }
-        Err(error) => Err(error),
     }
 }
 
-/// Starts the QEMU of a live migration on the replica's volumes. The caller holds the guest lock.
-pub(crate) async fn receive(
+/// The permission to launch QEMU with a block graph. The guest's driver waits until it is dropped.
+///
+/// Report the outcome of each launch with [`Self::launched`] or [`Self::failed`].
+#[must_use]
+pub(crate) struct LaunchPermit<'a> {
+    purpose: Purpose<'a>,
+    graph: Option<qemu::State>,
+    /// `None` for a guest without a record.
+    driver: Option<(Arc<Driver>, OwnedMutexGuard<Machine>)>,
+    /// The launch whose outcome the core waits for.
+    granted: Option<Launch>,
+    has_retried: bool,
+}
+
+/// Permits a launch in the way that the guest's record allows. The caller holds the guest lock. For [`Purpose::Run`], it has just
+/// taken the lease, so this node's replica of the store is up to date.
+pub(crate) async fn permit_launch<'a>(
     guests: &Arc<Guests>,
     vmid: Vmid,
-    migration_id: &str,
-    options: LaunchOptions<'_>,
-) -> Result<Arc<Vm>, Error> {
-    let options = LaunchOptions { incoming: Some(migration_id.to_owned()), ..options };
-    let disks = eligibility::disks(guests, vmid, options.config).await?;
+    config: &VmConfig,
+    purpose: Purpose<'a>,
+) -> Result<LaunchPermit<'a>, Error> {
+    let mut permit = LaunchPermit { purpose, graph: None, driver: None, granted: None, has_retried: false };
+    super::ops::guard::check_borrowed(guests, vmid, config).await?;
+    let has_record = matches!(purpose, Purpose::ReceiveOnReplica(_))
+        || store::sync_record(guests, vmid, Read::Local).await?.is_some()
+        || purpose == Purpose::Run && upkeep::create_record(guests, vmid).await?;
+    if !has_record {
+        return Ok(permit);
+    }
     let driver = Driver::of(guests, vmid);
-    let mut machine = driver.machine.lock().await;
-    Box::pin(start(guests, &driver, &mut machine, options, (Intent::Receive, &disks))).await
+    let (driver, machine) = permit.driver.insert((driver.clone(), driver.machine.clone().lock_owned().await));
+    let required = store::selection(guests, vmid, config).await?.required();
+    let disks = eligibility::disks(guests, vmid, config).await;
+    match purpose {
+        Purpose::Run => {
+            prepare(guests, driver, required).await?;
+            match disks {
+                Err(Error::Replication { .. }) if upkeep::is_inactive(guests, vmid).await? => {
+                    withdraw(guests, driver, machine).await?;
+                }
+                disks => permit.request(guests, disks?).await?,
+            }
+        }
+        Purpose::Receive(_) => {
+            // The migration copies the disks, and its commit makes the replica stale.
+            witness::remove(guests, vmid, &driver.export(guests).await).await?;
+            if !matches!(disks, Err(Error::Replication { .. })) {
+                permit.graph =
+                    Some(qemu::State::new(disks?, local::identity(guests, &required).await?, None));
+            }
+        }
+        Purpose::ReceiveOnReplica(_) => permit.request(guests, disks?).await?,
+    }
+    Ok(permit)
+}
+
+impl LaunchPermit<'_> {
+    /// The block graph of the replicated disks; `None` if the VM runs without replication.
+    pub(crate) fn graph(&self) -> Option<qemu::State> {
+        self.graph.clone()
+    }
+
+    /// Runs the core until it grants a launch on these disks.
+    async fn request(&mut self, guests: &Arc<Guests>, disks: BTreeMap<String, String>) -> Result<(), Error> {
+        let Some((driver, machine)) = &mut self.driver else { return Ok(()) };
+        let (vmid, migration_id) = (driver.vmid, self.purpose.migration_id().unwrap_or_default());
+        let intent = if self.purpose == Purpose::Run { Intent::Run } else { Intent::Receive };
+        let goal = Goal { intent: Some(intent), disks: Some(&disks), migration_id };
+        let End::Launch(launch, record, copy) = Box::pin(round::run(guests, driver, machine, goal)).await?
+        else {
+            return Err(busy(vmid));
+        };
+        let export = launch.export.map(|export| machine.endpoint(vmid, export)).transpose()?;
+        if intent == Intent::Run {
+            volumes::adopt(guests, vmid, &record).await?;
+        }
+        if export.is_none() {
+            local::mark_alone(guests, driver, &record).await?;
+        }
+        self.graph = Some(qemu::State::new(disks, copy.volumes.unwrap_or_default(), export));
+        self.granted = Some(launch);
+        Ok(())
+    }
+
+    /// Records a failed launch. Returns whether to launch again, with a new [graph](Self::graph).
+    pub(crate) async fn failed(&mut self, guests: &Arc<Guests>) -> Result<bool, Error> {
+        let (Some((driver, machine)), Some(launch)) = (&mut self.driver, self.granted.take()) else {
+            return Ok(false);
+        };
+        machine.primary.report(since_boot(), &Action::Launch(launch), Outcome::Failed);
+        let Some(export) = launch.export else { return Ok(false) };
+        if self.purpose != Purpose::Run || std::mem::replace(&mut self.has_retried, true) {
+            super::resync::close(guests, driver.vmid, export.0);
+            return Ok(false);
+        }
+        // The replica may have failed since its export was opened. The next round then starts without it.
+        let disks = self.graph.take().unwrap_or_default().disks;
+        self.request(guests, disks).await.map(|()| true)
+    }
+
+    /// Records the launch of this QEMU, which is still paused. If that fails, it ends QEMU.
+    pub(crate) async fn launched(self, guests: &Guests, vm: &Arc<Vm>) -> Result<(), Error> {
+        let (Some((driver, mut machine)), Some(launch)) = (self.driver, self.granted) else { return Ok(()) };
+        // The permission to launch expires once the core has seen the VM, which may crash before that.
+        *machine = Machine { had_vm: self.purpose == Purpose::Run, ..Machine::default() };
+        // A failed launch keeps the witness, which spares the next one a comparison.
+        let removed = witness::remove(guests, vm.vmid, &driver.export(guests).await).await;
+        if let Err(error) = removed {
+            vm.quit().await?;
+            return Err(error);
+        }
+        let added = match launch.loads_bitmap {
+            true => local::load_bitmaps(guests, vm, launch.generation).await,
+            false => bitmaps::replace(vm, Some(launch.generation)).await.map_err(Error::from),
+        };
+        // Without a bitmap, the next round begins a new generation.
+        if let Err(error) = added {
+            driver.note_failure(&error);
+        }
+        Ok(())
+    }
 }
 
 /// Ends this node's export, and records a changed set of volumes.
@@ -153,61 +249,6 @@ async fn prepare(guests: &Guests, driver: &Driver, required: BTreeSet<String>) -
     super::check_no_override(guests, vmid, &record).await?;
     volumes::adopt(guests, vmid, &record).await?;
     commit(guests, vmid, version, &record.with_volumes(required, now())).await
-}
-
-async fn start(
-    guests: &Arc<Guests>,
-    driver: &Arc<Driver>,
-    machine: &mut Machine,
-    options: LaunchOptions<'_>,
-    (intent, disks): (Intent, &BTreeMap<String, String>),
-) -> Result<Arc<Vm>, Error> {
-    let (vmid, migration_id) = (driver.vmid, options.incoming.clone().unwrap_or_default());
-    let goal = Goal { intent: Some(intent), disks: Some(disks), migration_id: &migration_id };
-    let mut may_retry = intent == Intent::Run;
-    loop {
-        let End::Launch(launch, record, copy) = Box::pin(round::run(guests, driver, machine, goal)).await?
-        else {
-            return Err(busy(vmid));
-        };
-        let export = launch.export.map(|export| machine.endpoint(vmid, export)).transpose()?;
-        if intent == Intent::Run {
-            volumes::adopt(guests, vmid, &record).await?;
-        }
-        if export.is_none() {
-            local::mark_alone(guests, driver, &record).await?;
-        }
-        let state = qemu::State::new(disks.clone(), copy.volumes.unwrap_or_default(), export);
-        let launched = Box::pin(launch_qemu(guests, options.clone(), Some(state))).await;
-        let outcome = if launched.is_ok() { Outcome::Done } else { Outcome::Failed };
-        machine.primary.report(since_boot(), &Action::Launch(launch), outcome);
-        let vm = match launched {
-            Ok(vm) => vm,
-            // The replica may have failed since its export was opened. The next round then starts without it.
-            Err(_) if launch.export.is_some() && std::mem::take(&mut may_retry) => continue,
-            Err(error) => {
-                launch.export.inspect(|export| super::resync::close(guests, vmid, export.0));
-                return Err(error);
-            }
-        };
-        // The permission to launch expires once the core has seen the VM, which may crash before that.
-        *machine = Machine { had_vm: intent == Intent::Run, ..Machine::default() };
-        // QEMU is still paused. A failed launch keeps the witness, which spares the next one a comparison.
-        let removed = witness::remove(guests, vmid, &driver.export(guests).await).await;
-        if let Err(error) = removed {
-            vm.quit().await?;
-            return Err(error);
-        }
-        let added = match launch.loads_bitmap {
-            true => local::load_bitmaps(guests, &vm, launch.generation).await,
-            false => bitmaps::replace(&vm, Some(launch.generation)).await.map_err(Error::from),
-        };
-        // Without a bitmap, the next round begins a new generation.
-        if let Err(error) = added {
-            driver.note_failure(&error);
-        }
-        return Ok(vm);
-    }
 }
 
 /// Makes the replica stale before the volumes of a stopped VM change. The caller holds the guest lock.

@@ -12,7 +12,7 @@ use super::{driver::Driver, local, replica, volumes::snapshots, witness};
 use crate::{
     error::Error,
     ha,
-    ops::power::{hookscript, vm::check_restart},
+    ops::power::start::check_can_take_over,
     registry::{Guests, parse_config},
     replication::{
         rejected,
@@ -100,14 +100,10 @@ async fn check_start(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(
     if guests.sync_replication.leaving.is_cancelled() {
         return Err(rejected(vmid, Reason::ReplicationBusy, "the host is shutting down"));
     }
-    guests.hold.check_start(vmid)?;
     if ha::state_of(guests, vmid).await?.is_managed {
         check_ha_starts(guests, vmid).await?;
     }
-    if let Some(script) = config.get(hookscript::KEY) {
-        hookscript::script_path(guests, script).await.map_err(Error::setting(vmid))?;
-    }
-    Box::pin(check_restart(guests, vmid, config)).await
+    Box::pin(check_can_take_over(guests, vmid, config)).await
 }
 
 /// Fails unless this node's HA agent executes starts. Nothing else starts a managed guest.

@@ -51,7 +51,9 @@ use replication_core::{Mismatch, Record};
 use tonic::Status;
 
 pub(crate) use self::{
-    control::{WritePermit, allow_write, freeze, launch, migration_ended, receive, suspend, switchover},
+    control::{
+        Purpose, WritePermit, allow_write, freeze, migration_ended, permit_launch, suspend, switchover,
+    },
     driver::{Drivers, exited, run, supervise},
     eligibility::{check, check_start, start_obstacle, vote_obstacle},
     ops::{promote, verify},

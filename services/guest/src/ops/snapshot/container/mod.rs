@@ -31,7 +31,7 @@ use crate::{
     engine::{Operation, space},
     error::{Error, VolumeError},
     ha,
-    ops::{configure::container::allocate_for, power::container::check_container_start},
+    ops::{configure::container::allocate_for, power::start::check_restart},
     registry::{Guests, LoadedConfig},
 };
 
@@ -162,7 +162,7 @@ pub(super) async fn plan_rollback(
     // Removing a key has also dropped its pending change.
     references::keep_as_unused(&mut next, &references::active(&config.pending()));
     if starts {
-        check_container_start(guests, vmid, &next).await?;
+        check_restart(guests, vmid, GuestKind::Container, &next).await?;
     }
     Ok(Rollback { next, reverted: Reverted::Container(reverted), replaced })
 }

@@ -38,8 +38,8 @@ use crate::{
     ops::{
         disk::{check_not_template, templates},
         power::{
-            life_cycle::{self, StartOptions},
-            vm::check_rollback,
+            start::{self, StartOptions},
+            vm::{check_rollback, complete_start},
         },
     },
     registry::{Guests, LoadedConfig},
@@ -457,16 +457,13 @@ pub(super) async fn resume(
     // Until the memory is loaded, a restarted guestd kills QEMU and repeats the rollback.
     let options = StartOptions { paused: true, stays_starting: true, skip_lock: true, resumed, ..options };
     let resume = async {
-        let restored = match life_cycle::start_holding_lock(guests, vmid, options).await {
+        let restored = match start::start_holding_lock(guests, vmid, options).await {
             Ok(()) => load_memory(guests, vmid, (name, snapshot), disks).await,
             Err(error) => Err(error),
         };
         // The disks are reverted, so the VM may boot from them if its memory cannot be loaded.
         let vm = unlock_after_rollback(guests, operation, starts).await.and(restored)?;
-        vm.mark_started(true)?;
-        vm.execute("cont", Value::Null).await?;
-        vm.set_paused_by_daemon(false)?;
-        vm.query_status().await.map_err(Error::qmp(vmid))
+        complete_start(&vm, true).await
     };
     let result = resume.await;
     guests.tasks.forget_restart(vmid);

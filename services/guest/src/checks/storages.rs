@@ -34,11 +34,11 @@ pub(crate) async fn has_offline_storage(guests: &Guests, config: &VmConfig) -> b
 /// The offline storages of one pass over the guests, with the cause. A storage that returns during the pass stays listed, so
 /// that its guests keep their order.
 #[derive(Debug, Default)]
-pub(super) struct Offline(BTreeMap<String, Status>);
+pub(crate) struct Offline(BTreeMap<String, Status>);
 
 impl Offline {
     /// Why a guest has to wait, if it does.
-    pub(super) async fn check(&mut self, guests: &Guests, config: &VmConfig) -> Option<Status> {
+    pub(crate) async fn check(&mut self, guests: &Guests, config: &VmConfig) -> Option<Status> {
         let references = references::active(config);
         let attached = references.iter().filter(|one| !one.is_unused());
         let mut needs: Vec<_> = attached

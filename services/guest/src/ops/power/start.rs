@@ -1,0 +1,249 @@
+//! The start of a guest, which is the same for VMs and containers.
+//!
+//! A start is admitted, takes the guest's lease, fences the previous instance, launches the guest and marks the takeover. If it
+//! fails, it releases the lease. [`vm`] and [`container`] supply only the plan and the launch.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use guest_core::command_line::Running;
+use guestd_qemu::isolation;
+use quorate_client::Priority;
+use quorate_formats::guest::{VmConfig, settings::Finding};
+use quorate_types::{GuestKind, Vmid};
+
+use super::{
+    container,
+    hookscript::{self, Phase},
+    lease::acquire_lease,
+    vm::{self, LaunchOptions},
+};
+use crate::{
+    checks::{
+        advice::log_advice,
+        capacity::check_failover_capacity,
+        firewall,
+        settings::{self, check_settings},
+        storages::blame_storage,
+    },
+    error::{Error, VolumeError},
+    ha::{self, HaState, check_ha, takeover},
+    ops::migrate,
+    registry::{Guests, config::check_lock, lease},
+    replication::sync::Purpose,
+};
+
+/// How long a start waits for an image whose open blocks.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a start by HA, which then reports the cause and retries.
+const HA_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Options for starting a guest.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct StartOptions {
+    /// Ignore the config lock.
+    pub(crate) skip_lock: bool,
+    /// Leave the VM paused.
+    pub(crate) paused: bool,
+    /// The request comes from the HA agent.
+    pub(crate) for_ha: bool,
+    /// It was stopped only for a backup or a migration, so rejected settings do not keep it down.
+    pub(crate) was_running: bool,
+    /// It ran before a reboot, of the guest or of the node, or before a rollback, so it takes no further capacity.
+    pub(crate) is_restart: bool,
+    /// Leave the pending changes of a VM for a later start.
+    pub(crate) keeps_pending: bool,
+    /// The caller completes the start of the paused VM with [`vm::complete_start`].
+    pub(crate) stays_starting: bool,
+    /// The hardware of the saved memory that the caller is about to load.
+    pub(crate) resumed: Option<Running>,
+    /// The time that QEMU gets to start, if more than the default for its configuration.
+    pub(crate) timeout: Duration,
+}
+
+impl StartOptions {
+    /// Release 0.1.0 ignored the hookscript, and its VMs keep their settings until a cold start.
+    fn runs_hooks(&self) -> bool {
+        !self.resumed.as_ref().is_some_and(Running::is_legacy)
+    }
+}
+
+/// Starts a guest.
+pub(crate) async fn start(guests: &Arc<Guests>, vmid: Vmid, options: StartOptions) -> Result<(), Error> {
+    if options.for_ha {
+        guests.onboot.settled(vmid).await;
+    }
+    let _guest_lock = guests.lock_guest(vmid).await;
+    start_holding_lock(guests, vmid, options).await
+}
+
+/// Like [`start`], for a caller that holds the guest lock.
+pub(crate) async fn start_holding_lock(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    options: StartOptions,
+) -> Result<(), Error> {
+    let began = Instant::now();
+    if let Some(name) = guests.vm(vmid).and_then(|vm| vm.stuck_on.get().cloned()) {
+        return Err(VolumeError::StorageHung {
+            name,
+            reason: format!("the previous QEMU of guest {vmid} still waits for it"),
+        }
+        .into());
+    }
+    if guests.is_running(vmid) {
+        return Err(Error::Running(vmid.get()));
+    }
+    let _no_trial = crate::checks::network_trial::admit_start(guests, vmid, &options).await?;
+    guests.hold.check_start(vmid)?;
+    let ha = check_ha(guests, vmid, options.for_ha).await;
+    // The caller would pass the request on to HA and never see the rejection.
+    if let Err(Error::HaManaged(_)) = &ha
+        && let Ok(loaded) = guests.load_config(vmid).await
+    {
+        settings::check(vmid, loaded.kind, &loaded.config)?;
+    }
+    let ha = ha?;
+    let mut loaded = guests.load_latest_config(vmid).await?;
+    check_lock(vmid, &loaded.config, options.skip_lock)?;
+    ha::check_no_instance(guests, vmid, ha).await?;
+    crate::replication::scheduled::before_start(guests, vmid).await?;
+    crate::ops::disk::templates::check_startable(guests, vmid, &loaded.config).await?;
+    let findings = check_settings(guests, vmid, loaded.kind, &loaded.config, &options).await?;
+    // An offline migration is copying its disks, so `skip_lock` does not apply.
+    if let Some(lock) = loaded.config.lock().filter(|_| loaded.config.get(migrate::ID).is_some()) {
+        return Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() });
+    }
+    let is_changed = match loaded.kind {
+        GuestKind::Vm => vm::update_config(guests, &mut loaded.config, &options),
+        GuestKind::Container => container::update_config(&mut loaded.config, &options)?,
+    };
+    acquire_lease(guests, vmid, &loaded, is_changed, ha).await?;
+    let config = &loaded.config;
+    let pid = match Box::pin(start_with_lease(guests, vmid, loaded.kind, config, &options, ha)).await {
+        Ok(pid) => pid,
+        // A process that is left keeps the lease until its supervisor sees it exit.
+        Err(error) if guests.is_running(vmid) => return Err(error),
+        Err(error) => {
+            let error = if options.for_ha { blame_storage(guests, config, error).await } else { error };
+            lease::release(guests, vmid).await;
+            return Err(error);
+        }
+    };
+    if !options.for_ha {
+        takeover::forget_fences(guests, vmid).await;
+    }
+    record_start(guests, vmid, pid, began, findings);
+    if options.runs_hooks() {
+        hookscript::run_hook(guests, vmid, config, Phase::PostStart).await?;
+    }
+    Ok(())
+}
+
+/// The steps of a start that need the guest's lease. Returns the PID of QEMU or of LXC's monitor.
+async fn start_with_lease(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    kind: GuestKind,
+    config: &VmConfig,
+    options: &StartOptions,
+    ha: HaState,
+) -> Result<u32, Error> {
+    let (for_ha, guard_epoch) = (options.for_ha, ha.guard_epoch());
+    let late_writer = takeover::late_writer(guests, vmid).await?;
+    let cause = takeover::fence_previous(guests, vmid, config, for_ha, late_writer.is_some()).await?;
+    // had has checked the start of an HA guest when it was requested, and a guest that ran before takes no further capacity.
+    if !(for_ha || options.was_running || options.is_restart) {
+        check_failover_capacity(guests, vmid).await?;
+    }
+    if options.runs_hooks() {
+        hookscript::run_hook(guests, vmid, config, Phase::PreStart).await?;
+    }
+    // This wait holds the lease, so that the HA manager does not take the guest for stopped meanwhile.
+    guests.volumes.wait_for_images(vmid, config, if for_ha { HA_OPEN_TIMEOUT } else { OPEN_TIMEOUT }).await?;
+    let (pid, paused_vm) = match kind {
+        GuestKind::Vm => {
+            let (resumed, timeout) = (options.resumed.clone(), options.timeout);
+            let launch = LaunchOptions { vmid, config, resumed, purpose: Purpose::Run, guard_epoch, timeout };
+            let vm = vm::launch(guests, launch).await?;
+            (vm.process.pid(), Some(vm))
+        }
+        GuestKind::Container => {
+            (container::launch(guests, vmid, config, guard_epoch, late_writer.as_deref()).await?, None)
+        }
+    };
+    let marked = match cause {
+        Some(cause) => takeover::mark(guests, vmid, kind, config, for_ha, cause).await,
+        None => Ok(()),
+    };
+    if let Some(vm) = paused_vm {
+        if let Err(error) = marked {
+            vm.terminate().await?;
+            return Err(error);
+        }
+        if !options.stays_starting {
+            vm::complete_start(&vm, !(options.paused || config.flag("freeze"))).await?;
+        }
+    }
+    Ok(pid)
+}
+
+fn record_start(guests: &Arc<Guests>, vmid: Vmid, pid: u32, began: Instant, findings: Vec<Finding>) {
+    guests.onboot.queue.remove(vmid);
+    guests.metrics.started(began.elapsed());
+    tracing::info!(vmid = vmid.get(), pid, took = ?began.elapsed(), "guest started");
+    let isolated = guests.vm(vmid).map(|vm| vm.run_state().isolated_nics).unwrap_or_default();
+    let guests = guests.clone();
+    // The start does not wait for the cluster log.
+    tokio::spawn(quorate_task::as_user(quorate_task::user(), async move {
+        guests.cluster_log(Priority::Info, format!("guest {vmid} was started")).await;
+        settings::log_findings(&guests, vmid, &findings).await;
+        log_advice(&guests, vmid).await;
+        for message in isolated.into_iter().map(|number| isolation::describe(vmid, number)) {
+            tracing::error!(vmid = vmid.get(), "{message}");
+            guests.cluster_log(Priority::Error, message).await;
+        }
+    }));
+}
+
+/// Fails if a guest could not start with this configuration. Call it before a running guest is stopped for a restart.
+pub(crate) async fn check_restart(
+    guests: &Guests,
+    vmid: Vmid,
+    kind: GuestKind,
+    config: &VmConfig,
+) -> Result<(), Error> {
+    check_plan(guests, vmid, kind, config, None).await?;
+    // filterd has rules only for the NICs of the current configuration, so pending ones are left out.
+    firewall::check(guests, kind, vmid, config).await
+}
+
+/// Like [`check_restart`], without the firewall.
+pub(super) async fn check_plan(
+    guests: &Guests,
+    vmid: Vmid,
+    kind: GuestKind,
+    config: &VmConfig,
+    resumed: Option<Running>,
+) -> Result<(), Error> {
+    crate::ops::disk::templates::check_startable(guests, vmid, config).await?;
+    let mut next = config.clone();
+    quorate_formats::guest::settings::apply_supported_pending(kind, &mut next);
+    let options = StartOptions { resumed, ..StartOptions::default() };
+    if let Some(script) = next.get(hookscript::KEY).filter(|_| options.runs_hooks()) {
+        hookscript::script_path(guests, script).await.map_err(Error::setting(vmid))?;
+    }
+    match kind {
+        GuestKind::Vm => vm::check_plan(guests, vmid, &next, options.resumed).await?,
+        GuestKind::Container => drop(guestd_container::launch::plan(&guests.containers, vmid, &next).await?),
+    }
+    Ok(())
+}
+
+/// Fails if this node could not start another node's VM, as when it lacks an ISO image, a bridge, a device or the hookscript.
+pub(crate) async fn check_can_take_over(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    guests.hold.check_start(vmid)?;
+    check_restart(guests, vmid, GuestKind::Vm, config).await
+}

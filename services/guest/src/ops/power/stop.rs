@@ -1,0 +1,223 @@
+//! The graceful shutdown and the immediate stop of a guest.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use guestd_qemu::{agent, qmp::QmpError, vm::Vm};
+use quorate_formats::guest::references;
+use quorate_types::Vmid;
+use serde_json::Value;
+use tokio::sync::OwnedMutexGuard;
+
+use super::hookscript;
+use crate::{
+    error::{Error, HostError, VmError, VolumeError},
+    ha::{
+        check_ha,
+        fence::{self, is_fenced, kill_fenced},
+    },
+    ops::migrate,
+    registry::{Guests, config::check_lock},
+};
+
+/// Shuts a guest down gracefully. Returns whether it had to be stopped by force.
+pub(crate) async fn shut_down(
+    guests: &Guests,
+    vmid: Vmid,
+    timeout: Duration,
+    force: bool,
+    skip_lock: bool,
+    for_ha: bool,
+) -> Result<bool, Error> {
+    check_ha(guests, vmid, for_ha).await?;
+    if force && is_fenced(guests, vmid) {
+        return stop(guests, vmid, skip_lock, for_ha).await;
+    }
+    // An operation on a VM that waits for its images can hold the guest lock without limit.
+    let is_blocked = async {
+        tokio::time::sleep(timeout).await;
+        force && for_ha && skip_lock && fence::is_suspended(guests, vmid)
+    };
+    let guest_lock = tokio::select! {
+        guest_lock = guests.lock_guest(vmid) => guest_lock,
+        true = is_blocked => return stop(guests, vmid, skip_lock, for_ha).await,
+    };
+    let config = guests.load_config(vmid).await?.config;
+    if for_ha && !skip_lock {
+        // HA stops the guest only to move it. The lock of its previous migration outlasts that commit.
+        check_lock(vmid, &config, config.lock() == Some("migrate"))?;
+        migrate::source::check_not_importing(guests, vmid).await?;
+    } else {
+        check_lock(vmid, &config, skip_lock)?;
+    }
+    guests.onboot.queue.cancel(vmid);
+    guests.outages.end(vmid);
+    // The shutdown of a stop-mode backup skips its own lock.
+    if !skip_lock {
+        guests.tasks.note_stop(vmid);
+    }
+    power_down(guests, vmid, guest_lock, timeout, force).await
+}
+
+/// Like [`shut_down`], without the HA and lock checks. Releases the guest lock once the request is sent.
+pub(crate) async fn power_down(
+    guests: &Guests,
+    vmid: Vmid,
+    guest_lock: OwnedMutexGuard<()>,
+    timeout: Duration,
+    force: bool,
+) -> Result<bool, Error> {
+    guests.onboot.queue.remove(vmid);
+    quorate_task::accept();
+    if let Some(container) = guests.containers.get(vmid) {
+        hookscript::announce_stop(guests, vmid).await;
+        container.request_shutdown(timeout).await?;
+        drop(guest_lock);
+        return Ok(container.wait_for_shutdown(timeout, force).await?);
+    }
+    let Some(vm) = guests.vm(vmid) else { return Ok(false) };
+    hookscript::announce_stop(guests, vmid).await;
+    let request = agent::shut_down(&vm).await;
+    // The button of a suspended VM waits, which must count towards the timeout.
+    let is_deferred = request.is_none() && fence::is_suspended(guests, vmid);
+    if request.is_none() && !is_deferred {
+        press_power_button(&vm).await?;
+    }
+    drop(guest_lock);
+    let fall_back = async {
+        if is_deferred {
+            press_power_button(&vm).await?;
+        }
+        if let Some(request) = request
+            && request.fails().await
+        {
+            press_power_button(&vm).await?;
+        }
+        std::future::pending::<Result<(), Error>>().await
+    };
+    if let Ok(ended) = tokio::time::timeout(timeout, vm.cleaned_up.run_until_cancelled(fall_back)).await {
+        ended.transpose()?;
+        return Ok(false);
+    }
+    if !force {
+        return Err(HostError::ShutdownTimeout { vmid: vmid.get(), timeout }.into());
+    }
+    await_exit(guests, vmid, vm.terminate()).await?;
+    Ok(true)
+}
+
+async fn press_power_button(vm: &Vm) -> Result<(), Error> {
+    match vm.execute("system_powerdown", Value::Null).await {
+        // A guest may power off before QEMU has sent its response.
+        Ok(_) | Err(VmError::Qmp { source: QmpError::Closed, .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Stops a guest immediately, and returns whether it was running. Works without quorum.
+pub(crate) async fn stop(guests: &Guests, vmid: Vmid, skip_lock: bool, for_ha: bool) -> Result<bool, Error> {
+    check_ha(guests, vmid, for_ha).await?;
+    let was_fenced = for_ha && kill_fenced(guests, vmid);
+    let hung = guests.hung(vmid);
+    if let Some(hung) = &hung {
+        check_stop(guests, vmid, skip_lock, for_ha).await?;
+        await_exit(guests, vmid, hung.terminate()).await?;
+    }
+    let _guest_lock = guests.lock_guest(vmid).await;
+    check_stop(guests, vmid, skip_lock, for_ha).await?;
+    guests.onboot.queue.cancel(vmid);
+    guests.outages.end(vmid);
+    guests.tasks.note_stop(vmid);
+    if let Some(container) = guests.containers.get(vmid) {
+        hookscript::announce_stop(guests, vmid).await;
+        await_exit(guests, vmid, container.terminate()).await?;
+        return Ok(true);
+    }
+    let Some(vm) = guests.vm(vmid) else { return Ok(was_fenced || hung.is_some()) };
+    if vm.stuck_on.get().is_some() && !for_ha {
+        return Ok(false);
+    }
+    hookscript::announce_stop(guests, vmid).await;
+    match await_exit(guests, vmid, vm.terminate()).await {
+        // It will never run again. Its last writes may still arrive, so it keeps its lease, and HA must keep waiting.
+        Err(Error::Volume(VolumeError::StorageHung { name, .. })) if !for_ha => {
+            tracing::warn!(vmid = vmid.get(), storage = name, "QEMU was killed, but waits for a storage");
+            let _ = vm.stuck_on.set(name);
+            guests.notify_changed(vmid);
+            Ok(true)
+        }
+        exited => exited.map(|()| true),
+    }
+}
+
+/// Awaits the end of a guest that `kill` kills at once. The kernel keeps even a killed process until the server of its
+/// files has released their locks and answered their writes.
+async fn await_exit<E: Into<Error>>(
+    guests: &Guests,
+    vmid: Vmid,
+    kill: impl Future<Output = Result<(), E>>,
+) -> Result<(), Error> {
+    // The kill does not wait for the config store.
+    let mut kill = std::pin::pin!(async { kill.await.map_err(Into::<Error>::into) });
+    let config = tokio::select! {
+        biased;
+        exited = &mut kill => return exited,
+        loaded = guests.load_config(vmid) => loaded.map(|loaded| loaded.config).unwrap_or_default(),
+    };
+    let storages: BTreeSet<String> =
+        references::active(&config).iter().filter_map(|one| one.storage().map(str::to_owned)).collect();
+    guests.storages.watch_storages(storages, kill).await.map_err(|error| match error {
+        VolumeError::StorageHung { name, .. } => VolumeError::StorageHung {
+            name,
+            reason: format!("guest {vmid} was killed, but exits only when it responds"),
+        },
+        other => other,
+    })?
+}
+
+async fn check_stop(guests: &Guests, vmid: Vmid, skip_lock: bool, for_ha: bool) -> Result<(), Error> {
+    // The HA agent also stops VMs whose configuration has moved to another node.
+    if for_ha {
+        return Ok(());
+    }
+    match guests.load_config(vmid).await {
+        Ok(loaded) => check_lock(vmid, &loaded.config, skip_lock),
+        // An incoming QEMU may be stopped although another node owns the configuration.
+        Err(Error::OnOtherNode { .. }) if skip_lock || is_incoming(guests, vmid) => Ok(()),
+        // The configuration is needed only for its lock.
+        Err(Error::ConfigSyntax { .. }) if skip_lock => Ok(()),
+        Err(Error::GuestUnknown(_)) if skip_lock && guests.is_running(vmid) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+fn is_incoming(guests: &Guests, vmid: Vmid) -> bool {
+    let hung = guests.hung(vmid).is_some_and(|hung| hung.run_state.incoming.is_some());
+    hung || guests.vm(vmid).is_some_and(|vm| vm.run_state().incoming.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn ha_does_not_stop_a_busy_guest_for_a_move() {
+        const CONFIG: &str = "nodes/hp1/qemu-server/100.conf";
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let by_ha = |skip_lock: bool| shut_down(&guests, vmid, Duration::ZERO, true, skip_lock, true);
+
+        configd.put(CONFIG, "lock: backup\n");
+        assert!(matches!(by_ha(false).await, Err(Error::Locked { vmid: 100, .. })));
+        configd.put(CONFIG, "lock: migrate\n");
+        by_ha(false).await.unwrap();
+
+        configd.put(CONFIG, "memory: 16\n");
+        let import = guests.volumes.journal.begin(vmid);
+        import.reserve(&["local:100/vm-100-disk-0.raw".parse().unwrap()]).await.unwrap();
+        assert!(matches!(by_ha(false).await, Err(Error::TaskRunning(100))));
+        by_ha(true).await.unwrap();
+        shut_down(&guests, vmid, Duration::ZERO, true, false, false).await.unwrap();
+    }
+}
