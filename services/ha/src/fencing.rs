@@ -11,9 +11,10 @@ use ha_core::{
 use quorate_formats::{
     guest::{VmConfig, container::Mount},
     ha::Disarm,
-    storage::{Storage, StorageConfig},
+    storage::{Protection, StorageConfig},
 };
 use quorate_proto::ha::v1::Service;
+use quorate_types::GuestKind;
 
 use crate::{cluster::Cluster, mirror::Snapshot, processes::Guest};
 
@@ -108,20 +109,17 @@ fn unprotected_cause(protection: MountProtection, cause: Option<&str>) -> Option
 /// The warning for a container whose configuration shows that it would be exempt on a node without a watchdog. Only its node
 /// knows the other causes, such as the file system of a directory.
 pub(crate) fn unlocked_warning(sid: Sid, config: &VmConfig, storages: &StorageConfig) -> Option<String> {
-    let is_unlocked = |entry: &Storage| {
-        let mut options = entry.settings.get("options").map_or("", String::as_str).split(',');
-        entry.has_only_local_locks()
-            || entry.flag("image-locking", true) == Ok(false)
-            || (entry.kind == "nfs" && options.any(|option| matches!(option, "vers=3" | "nfsvers=3")))
+    let is_unlocked = |mount: &Mount| {
+        let Some(entry) = mount.volume().and_then(|volume| storages.get(volume.storage())) else {
+            return mount.is_shared;
+        };
+        match entry.protection(GuestKind::Container, None) {
+            Protection::Lock | Protection::Blocklist | Protection::Waived => false,
+            Protection::Local | Protection::None(_) => entry.is_shared() || mount.is_shared,
+        }
     };
     let mount =
-        Mount::all(config).ok()?.into_iter().filter(|mount| !mount.is_read_only).find(|mount| match mount
-            .volume()
-            .and_then(|volume| storages.get(volume.storage()))
-        {
-            Some(entry) => (entry.is_shared() || mount.is_shared) && is_unlocked(entry),
-            None => mount.is_shared,
-        })?;
+        Mount::all(config).ok()?.into_iter().find(|mount| !mount.is_read_only && is_unlocked(mount))?;
     Some(watchdog_warning(sid, &mount.key))
 }
 

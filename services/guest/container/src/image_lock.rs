@@ -19,8 +19,9 @@ use nix::{
     fcntl::{FcntlArg, fcntl},
     libc,
 };
+use quorate_formats::storage::Storage;
 use quorate_open_images::FileSystem;
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use crate::{error::Error, loop_device::is_device, stage::Located};
 
@@ -60,29 +61,21 @@ pub(crate) async fn plan(storages: &Storages, located: &[Located]) -> Result<Loc
     let mut lockings = Lockings::new();
     for one in located.iter().filter(|one| !one.mount.is_read_only && !one.is_subvolume()) {
         let Some(volume) = one.mount.volume().filter(|_| !is_device(&one.path)) else { continue };
-        let config = storages.storage_config().await?;
-        let is_enabled =
-            config.get(volume.storage()).is_none_or(|entry| entry.flag("image-locking", true) != Ok(false));
-        let path = one.path.clone();
-        let examine = move || Ok(Locking::of(&path, is_enabled));
+        let (entry, path) = (storages.storage_entry(volume.storage()).await?, one.path.clone());
+        let examine = move || Ok(Locking::of(&path, &entry));
         lockings.insert(one.mount.key.clone(), storages.place_of(&one.path).await.io(examine).await?);
     }
     Ok(lockings)
 }
 
 impl Locking {
-    fn of(image: &Path, is_enabled: bool) -> Self {
+    fn of(image: &Path, storage: &Storage) -> Self {
         // The mount reports an image that cannot be opened.
-        Self::on(&FileSystem::of(image).unwrap_or_else(|_| FileSystem::new("unknown", false)), is_enabled)
+        Self::on(&FileSystem::of(image).unwrap_or_else(|_| FileSystem::new("unknown", false)), storage)
     }
 
-    fn on(file_system: &FileSystem, is_enabled: bool) -> Self {
-        let is_nfs3 = file_system.is_nfs3();
-        let risk = match is_enabled {
-            true => file_system.lock_risk(),
-            false => Some("is on a storage with 'image-locking 0'".to_owned()),
-        };
-        let mode = match (is_enabled, is_nfs3) {
+    fn on(file_system: &FileSystem, storage: &Storage) -> Self {
+        let mode = match (storage.locks_images(), file_system.is_nfs3()) {
             (true, false) => Mode::Hold,
             (false, true) => Mode::Ignore,
             _ => Mode::Respect,
@@ -91,7 +84,7 @@ impl Locking {
             mode,
             can_be_lost: file_system.is_nfs() && mode == Mode::Hold,
             is_blind: !file_system.shares_locks() || mode == Mode::Ignore,
-            risk,
+            risk: storage.protection(GuestKind::Container, Some(file_system.locks())).risk(),
         }
     }
 
@@ -168,6 +161,7 @@ mod tests {
         process::Command,
     };
 
+    use quorate_formats::storage::StorageConfig;
     use quorate_types::Reason;
 
     use super::*;
@@ -175,6 +169,11 @@ mod tests {
 
     const NFS3: &str = "nfs s:/ rw,vers=3,local_lock=none";
     const NFS4: &str = "nfs4 s:/ rw,vers=4.2,local_lock=none";
+
+    fn storage(locks_images: bool) -> Storage {
+        let text = format!("dir: s\n\timage-locking {}\n", u8::from(locks_images));
+        StorageConfig::parse(text.as_bytes()).unwrap().get("s").unwrap().clone()
+    }
 
     #[test]
     fn only_a_lock_that_outlasts_all_writes_is_relied_on() {
@@ -192,10 +191,10 @@ mod tests {
             ("ext4 /dev/sda rw", true, Mode::Hold, true),
             ("unknown", true, Mode::Hold, false),
         ] {
-            let locking = Locking::on(&FileSystem::new(file_system, false), is_enabled);
+            let locking = Locking::on(&FileSystem::new(file_system, false), &storage(is_enabled));
             assert_eq!((locking.mode, locking.risk.is_none()), (mode, is_reliable), "{file_system}");
         }
-        assert!(Locking::on(&FileSystem::new(NFS4, true), true).risk.is_some());
+        assert!(Locking::on(&FileSystem::new(NFS4, true), &storage(true)).risk.is_some());
     }
 
     #[test]
@@ -209,7 +208,7 @@ mod tests {
             ("cifs //s/a rw,vers=3.1.1,nobrl", true, true),
         ] {
             assert_eq!(
-                Locking::on(&FileSystem::new(file_system, false), is_enabled).is_blind,
+                Locking::on(&FileSystem::new(file_system, false), &storage(is_enabled)).is_blind,
                 is_blind,
                 "{file_system}"
             );
@@ -221,7 +220,7 @@ mod tests {
         for (file_system, mode, is_reliable) in
             [(NFS4, Mode::Respect, false), ("ext4 /dev/sda rw", Mode::Hold, true)]
         {
-            let mut locking = Locking::on(&FileSystem::new(file_system, false), true);
+            let mut locking = Locking::on(&FileSystem::new(file_system, false), &storage(true));
             locking.forgo_if_losable();
             assert_eq!((locking.mode, locking.risk.is_none()), (mode, is_reliable), "{file_system}");
         }
@@ -235,7 +234,7 @@ mod tests {
         let (directory, vmid) = (tempfile::tempdir().unwrap(), Vmid::try_from(100).unwrap());
         let (image, copy) = (directory.path().join("a.raw"), directory.path().join("b.raw"));
         fs::write(&image, [7; 4096]).unwrap();
-        let [locking, disabled] = [true, false].map(|is_enabled| Locking::of(&image, is_enabled));
+        let [locking, disabled] = [true, false].map(|is_enabled| Locking::of(&image, &storage(is_enabled)));
         let open = || open_image(&image, false).unwrap().file;
         let first = open_image(&image, false).unwrap();
         locking.acquire(vmid, "rootfs", &first.file).unwrap();
@@ -261,7 +260,7 @@ mod tests {
     fn an_image_that_cannot_be_opened_does_not_count_as_unlocked() {
         let (directory, vmid) = (tempfile::tempdir().unwrap(), Vmid::try_from(100).unwrap());
         let (image, locking) =
-            (directory.path().join("a.raw"), Locking::on(&FileSystem::new(NFS4, false), true));
+            (directory.path().join("a.raw"), Locking::on(&FileSystem::new(NFS4, false), &storage(true)));
         locking.check_path(vmid, "rootfs", &image).unwrap();
         std::os::unix::fs::symlink(&image, &image).unwrap();
         assert!(locking.check_path(vmid, "rootfs", &image).is_err());

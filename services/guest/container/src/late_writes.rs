@@ -5,9 +5,12 @@
 
 use std::path::Path;
 
-use quorate_formats::guest::{VmConfig, container::Source};
+use quorate_formats::{
+    guest::{VmConfig, VolumeId},
+    storage::Protection,
+};
 use quorate_lxc::Processes;
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use crate::{
     Container, Containers, error::Error, guard::may_be_mounted, image_lock::Lockings, loop_device::is_device,
@@ -42,35 +45,24 @@ pub(crate) async fn risks(
     located: &[Located],
     lockings: &Lockings,
 ) -> Result<Vec<String>, Error> {
-    let storages = &containers.storages;
-    let (config, mut risks) = (storages.storage_config().await?, Vec::new());
+    let (storages, mut risks) = (&containers.storages, Vec::new());
     for Located { mount, .. } in located.iter().filter(|one| !one.mount.is_read_only) {
-        let risk = match (lockings.get(&mount.key), &mount.source) {
-            (Some(locking), _) => locking.risk.as_deref(),
-            (None, Source::Volume(volume))
-                if config.get(volume.storage()).is_some_and(|entry| entry.kind == "rbd") =>
-            {
-                let query = storages.with_plugin(volume, |plugin, volume| plugin.can_be_fenced(volume));
-                if query.await? {
-                    // A takeover must wait while the other guest runs: see `Volumes::fence_writers`.
-                    let users = containers.volumes.volume_users().await?;
-                    let is_shared = users.check(volume, Some(vmid)).is_err();
-                    is_shared.then_some(
-                        "is an RBD image that another guest refers to, so a takeover may be unable to blocklist its client",
-                    )
-                } else {
-                    Some("has a kernel mapping that Ceph cannot be made to blocklist")
+        let risk = match (lockings.get(&mount.key), mount.volume()) {
+            (Some(locking), _) => locking.risk.clone(),
+            (None, Some(volume)) => {
+                match storages.storage_entry(volume.storage()).await?.protection(GuestKind::Container, None) {
+                    Protection::Blocklist => {
+                        blocklist_risk(containers, vmid, volume).await?.map(str::to_owned)
+                    }
+                    Protection::Local if !mount.is_shared => None,
+                    Protection::None(cause) => Some(cause),
+                    // This volume is not an image file, so the container takes no lock on it.
+                    Protection::Local | Protection::Lock | Protection::Waived => {
+                        Some("is on a storage without locks between hosts".to_owned())
+                    }
                 }
             }
-            // After a takeover, the container runs on a replica, which these writes do not reach.
-            (None, Source::Volume(volume))
-                if !mount.is_shared
-                    && config.get(volume.storage()).is_some_and(|entry| entry.kind == "zfspool") =>
-            {
-                None
-            }
-            (None, Source::Volume(_)) => Some("is on a storage without locks between hosts"),
-            (None, _) => Some("is a directory or device of the host, which is not locked"),
+            (None, None) => Some("is a directory or device of the host, which is not locked".to_owned()),
         };
         risks.extend(risk.map(|risk| format!("{} {risk}", mount.key)));
     }
@@ -78,6 +70,22 @@ pub(crate) async fn risks(
         risks.push(format!("{key} may give it a path or device of the host, which is not locked"));
     }
     Ok(risks)
+}
+
+/// Why a takeover may be unable to blocklist this node's client of an RBD image.
+async fn blocklist_risk(
+    containers: &Containers,
+    vmid: Vmid,
+    volume: &VolumeId,
+) -> Result<Option<&'static str>, Error> {
+    if !containers.storages.with_plugin(volume, |plugin, volume| plugin.can_be_fenced(volume)).await? {
+        return Ok(Some("has a kernel mapping that Ceph cannot be made to blocklist"));
+    }
+    // A takeover must wait while the other guest runs: see `Volumes::fence_writers`.
+    let is_shared = containers.volumes.volume_users().await?.check(volume, Some(vmid)).is_err();
+    Ok(is_shared.then_some(
+        "is an RBD image that another guest refers to, so a takeover may be unable to blocklist its client",
+    ))
 }
 
 /// Whether a raw line may give the container writable storage besides that of its configuration.

@@ -12,6 +12,10 @@ use std::{
 };
 
 use guestd_volumes::Error as VolumeError;
+use quorate_formats::guest::{
+    ReadError, VmConfig, drive,
+    references::{self, Reference},
+};
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
@@ -19,6 +23,15 @@ use crate::{descriptors, error::Error, vm::Vm};
 
 /// The cause that is on record while QEMU's descriptor is synced.
 pub const UNKNOWN: &str = "presumably, because a check for write errors did not finish";
+
+/// The writable disks with `cache=unsafe`, whose last writes stay in this node's cache when QEMU pauses the VM.
+pub fn unflushed_disks(config: &VmConfig) -> Result<Vec<Reference>, ReadError> {
+    let mut drives = drive::drives(config)?;
+    drives.retain(|drive| !drive.is_read_only && drive.options.get("cache") == Some("unsafe"));
+    let mut disks = references::active(&config.without_sections());
+    disks.retain(|one| drives.iter().any(|drive| drive.slot.to_string() == one.key));
+    Ok(disks)
+}
 
 /// Opens a file of an incoming VM before its copy begins, so that [`verify`] gets every error without tracing QEMU. Blocking.
 pub fn watch(vm: &Vm, path: &Path) -> Result<(), Error> {

@@ -10,13 +10,17 @@
 //! table](crate::settings) reports them. A repeated storage is an error, whereas Proxmox VE silently takes the last.
 
 pub mod edit;
+mod kind;
 mod validation;
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
-pub use self::validation::{block_bytes, is_fixed, is_lvm_name};
+pub use self::{
+    kind::{Capabilities, Locks, Protection, Snapshots, StorageKind},
+    validation::{block_bytes, is_fixed, is_lvm_name},
+};
 use crate::{
     guest::volume::{Format, VolumeError, VolumeId, is_storage_name},
     syntax::{
@@ -31,37 +35,12 @@ use crate::{
 pub struct Storage {
     /// Its name.
     pub name: String,
-    /// Its type, such as `dir`.
+    /// The name of its type, such as `dir`, for messages and responses. Decisions use [`Self::kind()`].
     pub kind: String,
     /// Its settings. The first line of a repeated key applies.
     pub settings: BTreeMap<String, String>,
     /// The later lines of repeated keys. They have no effect here, but the first release used the last of them.
     pub repeated: Vec<(String, String)>,
-}
-
-/// What a type of storage can do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Capabilities {
-    /// It is a directory: volumes are raw or qcow2 files, and it can hold ISO images, templates, backups and snippets.
-    /// Other storages hold only guests' volumes, and their disks are raw.
-    pub has_files: bool,
-    /// How it takes snapshots.
-    pub snapshots: Snapshots,
-    /// It has base images and linked clones.
-    pub has_linked_clones: bool,
-    /// A container's volume is a [subvolume](crate::guest::volume::Format::Subvol), not a raw image.
-    pub has_subvolumes: bool,
-}
-
-/// How a type of storage takes snapshots.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Snapshots {
-    /// It has none.
-    None,
-    /// Inside qcow2 images. While a VM runs, only its QEMU may create and delete them.
-    Qcow2,
-    /// The storage creates and deletes them, also while a guest uses the volume.
-    Native,
 }
 
 /// The settings of an existing storage that a web login may change. Its type, path, server, mount options, nodes and whether it
@@ -189,16 +168,22 @@ impl Storage {
         self.settings.get("path").map(String::as_str)
     }
 
-    /// What its type can do. A type that is not supported counts as a directory.
+    /// Its type.
+    #[must_use]
+    pub fn kind(&self) -> StorageKind {
+        StorageKind::of(&self.kind)
+    }
+
+    /// What its type can do.
     #[must_use]
     pub fn capabilities(&self) -> Capabilities {
-        let (has_files, snapshots) = match self.kind.as_str() {
-            "lvm" => (false, Snapshots::None),
-            "lvmthin" | "zfspool" | "rbd" => (false, Snapshots::Native),
-            _ => (true, Snapshots::Qcow2),
-        };
-        let (has_linked_clones, has_subvolumes) = (self.kind != "lvm", self.kind == "zfspool");
-        Capabilities { has_files, snapshots, has_linked_clones, has_subvolumes }
+        self.kind().capabilities()
+    }
+
+    /// The protection of a guest's volume on it: see [`StorageKind::protection`].
+    #[must_use]
+    pub fn protection(&self, guest: GuestKind, observed: Option<Locks>) -> Protection {
+        self.kind().protection(&self.settings, guest, observed)
     }
 
     /// The ID of a guest's volume on it, such as `vm-100-cloudinit` for the `label` `cloudinit`.
@@ -242,36 +227,21 @@ impl Storage {
     /// The content types that it allows.
     #[must_use]
     pub fn content(&self) -> Vec<&str> {
-        let default = match self.kind.as_str() {
-            "lvm" | "rbd" => "images",
-            "lvmthin" | "zfspool" => "images,rootdir",
-            _ => "images,rootdir,vztmpl,iso,backup,snippets",
-        };
-        let has_files = self.capabilities().has_files;
+        let (default, has_files) = (self.kind().default_content(), self.capabilities().has_files);
         let content = text::list(self.settings.get("content").map_or(default, String::as_str));
         content.filter(|content| has_files || matches!(*content, "images" | "rootdir")).collect()
     }
 
-    /// Whether its type or its mount options keep the lock of a volume in one kernel.
+    /// Whether guests lock their images on it.
     #[must_use]
-    pub fn has_only_local_locks(&self) -> bool {
-        let mut options = self.settings.get("options").map_or("", String::as_str).split(',');
-        match self.kind.as_str() {
-            "nfs" => options
-                .any(|option| matches!(option.trim(), "nolock" | "local_lock=all" | "local_lock=posix")),
-            kind => matches!(kind, "cifs" | "lvm"),
-        }
+    pub fn locks_images(&self) -> bool {
+        kind::locks_images(&self.settings)
     }
 
     /// Whether all nodes see the same volumes.
     #[must_use]
     pub fn is_shared(&self) -> bool {
-        match self.kind.as_str() {
-            "nfs" | "cifs" | "cephfs" | "glusterfs" | "rbd" => true,
-            // Only one host at a time can use a thin pool or a ZFS pool.
-            "lvmthin" | "zfspool" => false,
-            _ => self.flag("shared", false).unwrap_or(false),
-        }
+        self.kind().is_shared().unwrap_or_else(|| self.flag("shared", false).unwrap_or(false))
     }
 
     /// Whether it is enabled for a node.

@@ -1,7 +1,9 @@
 //! The reach of a file system's locks. Sources: `nfs(5)`, `gfs2(5)`, `proc_pid_mountinfo(5)`.
 
-use std::{fs, io, os::fd::AsRawFd as _, path::Path};
+use std::{collections::BTreeMap, fs, io, os::fd::AsRawFd as _, path::Path};
 
+use quorate_formats::storage::{Locks, StorageKind};
+use quorate_types::GuestKind;
 use rustix::fs::{Mode, OFlags, open};
 
 /// All users of these file systems share one kernel, and so its locks and its cache.
@@ -74,20 +76,23 @@ impl FileSystem {
         }
     }
 
-    /// Why a lock does not keep a second writer out, as the predicate of a sentence about the image.
+    /// The reach of its locks.
+    #[must_use]
+    pub fn locks(&self) -> Locks {
+        match (self.is_nfs(), self.shares_locks()) {
+            _ if self.is_nfs3() => Locks::Nfs3,
+            (true, false) => Locks::NfsLocal,
+            (true, true) if self.recovers_lost_locks => Locks::NfsRecovered,
+            _ if LOCAL.contains(&self.kind()) => Locks::OneKernel,
+            (_, true) => Locks::Shared,
+            (false, false) => Locks::Unreliable(self.kind().to_owned()),
+        }
+    }
+
+    /// Why the lock of a VM's image on it does not keep a second writer out, whichever storage the image belongs to.
     #[must_use]
     pub fn lock_risk(&self) -> Option<String> {
-        match (self.is_nfs(), self.shares_locks()) {
-            _ if self.is_nfs3() => {
-                Some("is on NFS 3, which accepts writes after the loss of a lock".to_owned())
-            }
-            (true, false) => Some("is on NFS with local locks".to_owned()),
-            (true, true) if self.recovers_lost_locks => {
-                Some("is on NFS, and the kernel has nfs.recover_lost_locks enabled".to_owned())
-            }
-            (_, true) => None,
-            _ => Some(format!("is on a file system without reliable locks between hosts ({})", self.kind())),
-        }
+        StorageKind::Directory.protection(&BTreeMap::new(), GuestKind::Vm, Some(self.locks())).risk()
     }
 }
 

@@ -2,11 +2,13 @@
 //! hot-plugged disks and the targets of block jobs. Sources: `proc_pid_fdinfo(5)`, and `block/file-posix.c` of QEMU.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
 };
 
+use quorate_formats::storage::StorageKind;
+use quorate_types::GuestKind;
 use rustix::{fs::OFlags, process::Pid};
 
 use crate::{FileSystem, present, proc_dir};
@@ -64,12 +66,15 @@ impl Image {
 
     /// Whether writes that no thread waits for can arrive after a takeover: cached ones, and those of asynchronous I/O.
     pub(crate) fn may_write_late(&self, mountinfo: &str) -> bool {
-        match self.device() {
-            _ if self.is_cached => !self.is_locked_on_server(mountinfo),
-            // A takeover blocklists the client.
-            Some(name) => !name.starts_with("rbd"),
-            None => FileSystem::of_mount(mountinfo, &self.mount_id).lock_risk().is_some(),
+        if self.is_cached {
+            return !self.is_locked_on_server(mountinfo);
         }
+        let Some(device) = self.device() else {
+            return FileSystem::of_mount(mountinfo, &self.mount_id).lock_risk().is_some();
+        };
+        // Only the name of an RBD device shows the type of its storage.
+        let kind = if device.starts_with("rbd") { StorageKind::Rbd } else { StorageKind::Unknown };
+        kind.protection(&BTreeMap::new(), GuestKind::Vm, None).risk().is_some()
     }
 
     /// The kernel's name of a block device.

@@ -21,7 +21,7 @@
 //! | `qcow2.rs` | the files that a qcow2 header refers to |
 //! | `qemu_img.rs` | running `qemu-img` |
 //!
-//! To add a type of storage, implement [`Plugin`], return it from [`activate`], and teach
+//! To add a type of storage, add a [`StorageKind`], implement [`Plugin`], return it from [`activate`], and teach
 //! [`VolumeId`](quorate_formats::guest::VolumeId) its volume names.
 
 pub mod content;
@@ -44,7 +44,7 @@ mod zfs;
 
 use std::sync::Arc;
 
-use quorate_formats::storage::Storage;
+use quorate_formats::storage::{Storage, StorageKind};
 
 pub use crate::{
     dir::{check_file, location::Location},
@@ -60,21 +60,28 @@ pub use crate::{
 /// # Errors
 /// [`Error::Unusable`] if it is offline, misconfigured or of an unsupported type.
 pub fn activate(entry: &Storage, host: &Host) -> Result<Arc<dyn Plugin>, Error> {
-    Ok(match entry.kind.as_str() {
-        "lvm" => Arc::new(lvm::Thick::activate(entry, host)?),
-        "lvmthin" => Arc::new(lvm::Thin::activate(entry, host)?),
-        "zfspool" => Arc::new(zfs::Zfs::activate(entry, host)?),
-        "rbd" => Arc::new(rbd::Rbd::activate(entry, host)?),
-        _ => Arc::new(dir::Directory::activate(entry, host)?),
+    Ok(match entry.kind() {
+        StorageKind::Lvm => Arc::new(lvm::Thick::activate(entry, host)?),
+        StorageKind::LvmThin => Arc::new(lvm::Thin::activate(entry, host)?),
+        StorageKind::ZfsPool => Arc::new(zfs::Zfs::activate(entry, host)?),
+        StorageKind::Rbd => Arc::new(rbd::Rbd::activate(entry, host)?),
+        // The directory plugin also reports that a type is not supported.
+        StorageKind::Directory
+        | StorageKind::Btrfs
+        | StorageKind::Nfs
+        | StorageKind::Cifs
+        | StorageKind::CephFs
+        | StorageKind::GlusterFs
+        | StorageKind::Unknown => Arc::new(dir::Directory::activate(entry, host)?),
     })
 }
 
 /// The files of the config store that [`activate`] looks for in [`Host::secrets`]. They need not exist.
 #[must_use]
 pub fn secret_paths(entry: &Storage) -> Vec<String> {
-    match entry.kind.as_str() {
-        "cifs" => vec![dir::share::password_path(entry)],
-        "rbd" => rbd::client::secret_paths(entry).into(),
+    match entry.kind() {
+        StorageKind::Cifs => vec![dir::share::password_path(entry)],
+        StorageKind::Rbd => rbd::client::secret_paths(entry).into(),
         _ => Vec::new(),
     }
 }

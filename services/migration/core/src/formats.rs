@@ -22,7 +22,7 @@ pub fn of_copy<'a>(source: &'a str, target: Option<&Storage>) -> &'a str {
 /// How long a copy of `bytes` may transfer nothing, because its target is being zeroed. Only thick LVM needs that.
 #[must_use]
 pub fn zeroing_time(bytes: u64, target: Option<&Storage>) -> Duration {
-    let is_thick = target.is_some_and(|storage| storage.kind == "lvm");
+    let is_thick = target.is_some_and(|storage| storage.kind().is_thick());
     Duration::from_secs(if is_thick { bytes / ZEROING_RATE } else { 0 })
 }
 

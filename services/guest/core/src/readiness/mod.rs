@@ -22,8 +22,8 @@ use quorate_formats::{
         volume::{self, Format},
     },
     paths::{GuestPath, STORAGE_CFG},
-    settings::{CPU_MODELS, Finding, STORAGE, Support, excerpt},
-    storage::{Storage, StorageConfig},
+    settings::{CPU_MODELS, Finding, Support, excerpt},
+    storage::{Storage, StorageConfig, StorageKind},
     syntax::{property, section},
 };
 use quorate_types::GuestKind;
@@ -168,7 +168,7 @@ impl<'a> Cluster<'a> {
         let all = self.storages.as_ref().map_err(|error| format!("storage.cfg cannot be read: {error}"))?;
         let storage =
             all.get(name).ok_or_else(|| format!("storage '{}' is not in storage.cfg", excerpt(name)))?;
-        if !STORAGE.implements(&storage.kind) {
+        if !storage.kind().is_supported() {
             let kind = excerpt(&storage.kind);
             return Err(format!(
                 "storage '{name}' has the unsupported type {kind}; move the volume to another storage"
@@ -220,7 +220,7 @@ impl<'a> Cluster<'a> {
             Ok(_) if reference.key == TPM && !is_raw => {
                 format!("swtpm needs a raw volume; convert '{volume}' with 'qemu-img convert -O raw'")
             }
-            Ok(storage) if storage.kind == "btrfs" && is_raw => {
+            Ok(storage) if storage.kind() == StorageKind::Btrfs && is_raw => {
                 format!(
                     "storage '{name}' keeps '{volume}' in a btrfs subvolume; move it to a directory or share"
                 )
@@ -305,8 +305,8 @@ fn storage_needs(storage: &Storage) -> Result<Vec<String>, String> {
     let package = |name: &str| format!("package {name}");
     let mounted = |path: &str| format!("storage {} mounted at {path}", storage.name);
     let has_server = storage.settings.contains_key("server");
-    Ok(match storage.kind.as_str() {
-        "dir" | "btrfs" => {
+    Ok(match storage.kind() {
+        StorageKind::Directory | StorageKind::Btrfs => {
             let path = storage.required("path")?;
             // Its value is a boolean or a path.
             let mount_point =
@@ -316,16 +316,22 @@ fn storage_needs(storage: &Storage) -> Result<Vec<String>, String> {
                 });
             mount_point.map(mounted).into_iter().collect()
         }
-        "lvm" => vec![package("lvm2"), format!("volume group {}", storage.required("vgname")?)],
-        "lvmthin" => {
+        StorageKind::Lvm => vec![package("lvm2"), format!("volume group {}", storage.required("vgname")?)],
+        StorageKind::LvmThin => {
             let pool = format!("thin pool {}/{}", storage.required("vgname")?, storage.required("thinpool")?);
             vec![package("lvm2"), package("thin-provisioning-tools"), pool]
         }
-        "zfspool" => vec![package("zfsutils-linux"), format!("ZFS dataset {}", storage.dataset()?)],
-        "rbd" => vec![package("ceph-common"), package("qemu-block-extra")],
-        "nfs" if has_server => vec![package("nfs-common")],
-        "cifs" if has_server => vec![package("cifs-utils")],
-        _ => {
+        StorageKind::ZfsPool => {
+            vec![package("zfsutils-linux"), format!("ZFS dataset {}", storage.dataset()?)]
+        }
+        StorageKind::Rbd => vec![package("ceph-common"), package("qemu-block-extra")],
+        StorageKind::Nfs if has_server => vec![package("nfs-common")],
+        StorageKind::Cifs if has_server => vec![package("cifs-utils")],
+        StorageKind::Nfs
+        | StorageKind::Cifs
+        | StorageKind::CephFs
+        | StorageKind::GlusterFs
+        | StorageKind::Unknown => {
             let path = storage.path().map_or_else(|| format!("/mnt/pve/{}", storage.name), str::to_owned);
             vec![mounted(&path)]
         }

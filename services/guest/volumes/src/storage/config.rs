@@ -8,7 +8,7 @@ use quorate_formats::{
     jobs,
     paths::{JOBS_CFG, STORAGE_CFG},
     storage::{
-        StorageConfig,
+        StorageConfig, StorageKind,
         edit::{self, Change, EditError},
     },
 };
@@ -47,7 +47,7 @@ impl Storages {
         let StorageDefinition { name, r#type: kind, entries } = storage;
         let mut settings = pairs(entries);
         let has = |key: &str| settings.iter().any(|(found, _)| found == key);
-        if kind == "rbd"
+        if StorageKind::of(&kind) == StorageKind::Rbd
             && !has("monhost")
             && !has("keyring")
             && !has("username")

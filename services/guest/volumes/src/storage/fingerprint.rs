@@ -11,7 +11,10 @@ use std::{
 
 use futures_util::future::join_all;
 use quorate_client::Counters;
-use quorate_formats::{paths, storage::Storage as Entry};
+use quorate_formats::{
+    paths,
+    storage::{Storage as Entry, StorageKind},
+};
 use tokio::time::timeout;
 
 use crate::{Error, Storages};
@@ -57,9 +60,11 @@ impl Storages {
     }
 
     async fn fingerprint_of(&self, entry: &Entry, index: Arc<Index>) -> Option<u64> {
-        let directory = match entry.kind.as_str() {
-            "lvm" | "lvmthin" => format!("/dev/{}", entry.settings.get("vgname")?).into(),
-            "zfspool" => format!("/dev/zvol/{}", entry.settings.get("pool")?).into(),
+        let directory = match entry.kind() {
+            StorageKind::Lvm | StorageKind::LvmThin => {
+                format!("/dev/{}", entry.settings.get("vgname")?).into()
+            }
+            StorageKind::ZfsPool => format!("/dev/zvol/{}", entry.settings.get("pool")?).into(),
             _ => self.node.root.as_path().join(super::online::location(entry)?.path).join("images"),
         };
         let (gate, is_shared) = (self.gate(entry).await.ok()?, entry.is_shared());

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
-use quorate_formats::storage::Storage as Entry;
+use quorate_formats::storage::{Storage as Entry, StorageKind};
 use quorate_proto::guest::v1::Storage;
 use quorate_storage::Space;
 use tokio_util::sync::CancellationToken;
@@ -131,7 +131,9 @@ impl Storages {
         let own = config.all().iter().filter(|entry| entry.is_for(&self.node.name));
         let storages = join_all(own.map(|entry| self.describe(entry, DEADLINE))).await;
         observe(&storages, &occupancy.steady());
-        let directories = storages.iter().filter(|one| one.active && one.shared && one.r#type == "dir");
+        let directories = storages
+            .iter()
+            .filter(|one| one.active && one.shared && StorageKind::of(&one.r#type) == StorageKind::Directory);
         let directories: Vec<String> = directories.map(|one| one.name.clone()).collect();
         let before = std::mem::take(online);
         for Storage { name, active, problem, .. } in storages {

@@ -30,7 +30,6 @@ use quorate_formats::{
         volume::Format,
     },
     paths,
-    settings::STORAGE,
     storage::{Snapshots, Storage as Entry, StorageConfig},
 };
 use quorate_storage::Location;
@@ -50,7 +49,7 @@ pub fn is_shared(storages: &StorageConfig, reference: &Reference) -> bool {
 
 /// Whether no plugin can reach a volume that is not a file: its storage is missing from `storage.cfg`, or of an unsupported type.
 pub fn lacks_plugin(storages: &StorageConfig, volume: &VolumeId) -> bool {
-    !volume.is_file() && storages.get(volume.storage()).is_none_or(|entry| !STORAGE.implements(&entry.kind))
+    !volume.is_file() && storages.get(volume.storage()).is_none_or(|entry| !entry.kind().is_supported())
 }
 
 /// Whether a volume's storage takes its snapshots, rather than QEMU.

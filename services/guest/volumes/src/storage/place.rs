@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::select_all;
-use quorate_formats::storage::Storage;
+use quorate_formats::storage::{Storage, StorageKind};
 
 use super::{gate::Gate, online::location};
 use crate::{Error, Storages};
@@ -89,7 +89,7 @@ impl Storages {
         let Some(device) = self.device_of(file.parent().unwrap_or(file)).await else { return Vec::new() };
         let (config, mut names) = (self.storage_config().await.unwrap_or_default(), Vec::new());
         for entry in config.all() {
-            if entry.kind == "dir"
+            if entry.kind() == StorageKind::Directory
                 && entry.is_for(&self.node.name)
                 && let Some(path) = location(entry).map(|found| self.node.root.as_path().join(found.path))
                 && self.device_of(&path).await == Some(device)

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use engine_core::Record;
-use quorate_formats::guest::{VolumeId, references, volume::Format};
+use quorate_formats::{
+    guest::{VolumeId, references, volume::Format},
+    storage::StorageKind,
+};
 use quorate_proto::guest::v1::Volume;
 use quorate_storage::{Error as PluginError, Name, Plugin, Usage};
 use quorate_types::{GuestKind, Vmid};
@@ -215,7 +218,7 @@ impl Volumes {
     async fn referenced_names(&self, vmid: Vmid, storage: &str) -> Result<BTreeSet<String>, Error> {
         // Pools of one name in two Ceph clusters count as one place, where a namesake would prevent a deletion.
         let storages = self.storages.storage_config().await?;
-        let is_rbd = |name: &str| storages.get(name).is_some_and(|entry| entry.kind == "rbd");
+        let is_rbd = |name: &str| storages.get(name).is_some_and(|entry| entry.kind() == StorageKind::Rbd);
         let shares_names = |other: &str| other == storage || is_rbd(storage) && is_rbd(other);
         let mut found = BTreeSet::new();
         for kind in GuestKind::ALL {

@@ -20,10 +20,11 @@ use nix::{
     libc::{self, O_NOFOLLOW, O_NONBLOCK},
 };
 use parking_lot::Mutex;
-use quorate_formats::guest::{
-    VmConfig, VolumeId, lease, references, runtime::suspension_note, state_disk::TPM, takeover,
+use quorate_formats::{
+    guest::{VmConfig, VolumeId, lease, references, runtime::suspension_note, state_disk::TPM, takeover},
+    storage::Protection,
 };
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 use tokio_util::sync::CancellationToken;
 
 use crate::{Error, Volumes};
@@ -99,11 +100,16 @@ impl Volumes {
         fenced: &mut Vec<(VolumeId, String)>,
     ) -> Result<(), Error> {
         let (storages, active) = (self.storages.storage_config().await?, references::active(config));
+        let has_blocklist = |disk: &VolumeId| {
+            storages
+                .get(disk.storage())
+                .is_some_and(|it| it.protection(GuestKind::Vm, None) == Protection::Blocklist)
+        };
         let disks: Vec<VolumeId> = active
             .iter()
             .filter(|one| one.is_attached() && !one.is_read_only)
             .filter_map(|one| one.volume().cloned())
-            .filter(|disk| !disk.is_base() && storages.get(disk.storage()).is_some_and(|it| it.kind == "rbd"))
+            .filter(|disk| !disk.is_base() && has_blocklist(disk))
             .collect();
         if disks.is_empty() {
             return Ok(());
@@ -193,7 +199,7 @@ impl Volumes {
             disks.retain(|disk| {
                 storages
                     .get(disk.storage())
-                    .is_some_and(|entry| matches!(entry.kind.as_str(), "lvm" | "rbd") && entry.is_shared())
+                    .is_some_and(|entry| !entry.capabilities().has_files && entry.is_shared())
             });
         }
         Ok(disks)

@@ -16,7 +16,7 @@ use quorate_formats::{
         VmConfig, VolumeId,
         references::{self, Reference},
     },
-    storage::{Storage, StorageConfig},
+    storage::{Storage, StorageConfig, StorageKind},
 };
 use quorate_storage::Location;
 use quorate_types::{GuestKind, Vmid};
@@ -100,11 +100,11 @@ pub struct VolumeUsers {
 pub(super) fn file_of(storages: &StorageConfig, volume: &VolumeId) -> Option<PathBuf> {
     let entry = storages.get(volume.storage())?;
     let setting = |key: &str, default| entry.settings.get(key).map_or(default, String::as_str);
-    let place = match entry.kind.as_str() {
-        "lvm" | "lvmthin" => format!("lvm:{}", setting("vgname", "")),
-        "zfspool" => format!("zfs:{}", setting("pool", "")),
+    let place = match entry.kind() {
+        StorageKind::Lvm | StorageKind::LvmThin => format!("lvm:{}", setting("vgname", "")),
+        StorageKind::ZfsPool => format!("zfs:{}", setting("pool", "")),
         // The monitors are left out: one cluster can be named in several ways.
-        "rbd" => format!("rbd:{}/{}", setting("pool", "rbd"), setting("namespace", "")),
+        StorageKind::Rbd => format!("rbd:{}/{}", setting("pool", "rbd"), setting("namespace", "")),
         _ => {
             let path = Location::of(entry).ok()?.path.join(volume.relative_path());
             return Some(on_share(storages, &path).unwrap_or(path));
@@ -117,9 +117,11 @@ pub(super) fn file_of(storages: &StorageConfig, volume: &VolumeId) -> Option<Pat
 pub(crate) fn on_share(storages: &StorageConfig, path: &Path) -> Option<PathBuf> {
     storages.all().iter().find_map(|entry| {
         let setting = |key: &str| entry.settings.get(key);
-        let directory = match entry.kind.as_str() {
-            "nfs" => setting("export")?.clone(),
-            "cifs" => format!("{}/{}", setting("share")?, setting("subdir").map_or("", String::as_str)),
+        let directory = match entry.kind() {
+            StorageKind::Nfs => setting("export")?.clone(),
+            StorageKind::Cifs => {
+                format!("{}/{}", setting("share")?, setting("subdir").map_or("", String::as_str))
+            }
             _ => return None,
         };
         let inner = path.strip_prefix(Location::of(entry).ok()?.path).ok()?;

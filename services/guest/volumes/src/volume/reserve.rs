@@ -11,7 +11,10 @@ use std::{
 };
 
 use procfs_core::{FromRead as _, Meminfo};
-use quorate_formats::{guest::VolumeId, storage::Storage as Entry};
+use quorate_formats::{
+    guest::VolumeId,
+    storage::{Storage as Entry, StorageKind},
+};
 use quorate_storage::Space;
 use tokio::time::sleep;
 
@@ -125,14 +128,14 @@ pub async fn is_full(volumes: &Volumes, image: &VolumeId) -> Result<bool, Error>
 pub async fn watch(volumes: &Volumes, name: &str, progress: impl Fn() -> Progress) -> Error {
     let Ok(storage) = volumes.storages.storage(name).await else { return pending().await };
     let entry = &storage.entry;
-    let is_mounted_share = matches!(entry.kind.as_str(), "nfs" | "cifs" | "cephfs");
+    let is_mounted_share = matches!(entry.kind(), StorageKind::Nfs | StorageKind::Cifs | StorageKind::CephFs);
     let timing = match entry.capabilities().has_files {
         true if entry.is_shared() => Timing::SHARE,
         true => Timing::LOCAL,
         false => Timing::POOL,
     };
     // Elsewhere, data that is written may still count as free.
-    let accounts_at_once = entry.kind == "dir" && !entry.is_shared();
+    let accounts_at_once = entry.kind() == StorageKind::Directory && !entry.is_shared();
     let (mut limit, mut last, watches) = (None, (Instant::now(), 0), volumes.space_watches.clone());
     loop {
         let ended = volumes.creations.ended.load(Ordering::SeqCst);
@@ -171,8 +174,7 @@ async fn measure(storage: &OnlineStorage) -> Result<Space, Error> {
 /// Without `min-free`, whether a running guest may need the space. Neither its volumes nor the storage's content decide that:
 /// several storages can be on one file system or pool, and the datasets of a pool do not even share a device number.
 fn applies(volumes: &Volumes, entry: &Entry) -> bool {
-    // Thick LVM has allocated the space of its guests, and Ceph blocks writes instead of failing them.
-    if !entry.capabilities().has_files && !matches!(entry.kind.as_str(), "lvmthin" | "zfspool") {
+    if !entry.kind().fails_writes_when_full() {
         return false;
     }
     if let Some(bytes) = configured(entry) {

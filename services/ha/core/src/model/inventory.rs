@@ -9,7 +9,7 @@ use quorate_formats::{
     migration::{Record, State},
     paths::{DATACENTER_CFG, GuestPath, STORAGE_CFG},
     replication::{Selection, promotion::Cluster, sync},
-    storage::StorageConfig,
+    storage::{Protection, StorageConfig},
 };
 use quorate_types::GuestKind;
 
@@ -284,7 +284,7 @@ impl Inventory {
     pub fn unlocked_disk(&self, vmid: u32) -> Option<&str> {
         let is_unlocked = |name: &str| {
             let entry = self.storages.as_ref().and_then(|storages| storages.get(name));
-            entry.is_some_and(|it| it.has_only_local_locks() && it.flag("image-locking", true) != Ok(false))
+            entry.is_some_and(|it| it.protection(GuestKind::Vm, None).risk().is_some())
         };
         let config = self.configs.get(&vmid)?;
         // A late write to a local disk does not reach its replica.
@@ -299,7 +299,7 @@ impl Inventory {
     pub fn accepts_second_writer(&self, vmid: u32) -> bool {
         let accepts = |name: &str| {
             let entry = self.storages.as_ref().and_then(|storages| storages.get(name));
-            entry.is_some_and(|it| it.flag("image-locking", true) == Ok(false))
+            entry.is_some_and(|it| it.protection(GuestKind::Vm, None) == Protection::Waived)
         };
         self.configs.get(&vmid).is_some_and(|config| {
             !config.has_host_path

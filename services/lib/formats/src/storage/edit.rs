@@ -1,6 +1,6 @@
 //! Adding, changing and removing a storage. The other sections and the comments of `storage.cfg` are kept.
 
-use super::{Storage, StorageConfig, StorageError, is_fixed};
+use super::{Storage, StorageConfig, StorageError, StorageKind, is_fixed};
 use crate::{
     guest::volume::is_storage_name,
     jobs::retention::KeepCounts,
@@ -74,17 +74,17 @@ pub fn edit(content: &[u8], name: &str, change: Change<'_>) -> Result<Edit, Edit
         }
         (Change::Remove, Some(before)) => {
             file.remove_matching(|section| section.name == name);
-            let secrets = secret(&before.kind, name).map(|(_, path)| (path, None)).into_iter().collect();
+            let secrets = secret(before.kind(), name).map(|(_, path)| (path, None)).into_iter().collect();
             Ok(Edit { text: file.to_string(), secrets, warnings: Vec::new() })
         }
     }
 }
 
 /// The setting of a type that is stored in a file of its own, and that file.
-fn secret(kind: &str, name: &str) -> Option<(&'static str, String)> {
+fn secret(kind: StorageKind, name: &str) -> Option<(&'static str, String)> {
     match kind {
-        "cifs" => Some(("password", format!("priv/storage/{name}.pw"))),
-        "rbd" => Some(("keyring", format!("priv/ceph/{name}.keyring"))),
+        StorageKind::Cifs => Some(("password", format!("priv/storage/{name}.pw"))),
+        StorageKind::Rbd => Some(("keyring", format!("priv/ceph/{name}.keyring"))),
         _ => None,
     }
 }
@@ -98,7 +98,7 @@ fn apply(
 ) -> Result<Edit, EditError> {
     let name = new.name.clone();
     let section = file.find_or_insert(|section| section.name == name, new);
-    let secret = secret(&section.kind.to_ascii_lowercase(), &name);
+    let secret = secret(StorageKind::of(&section.kind), &name);
     let mut secrets = Vec::new();
     for (index, (key, value)) in settings.iter().enumerate() {
         let invalid = |reason: &str| Err(EditError::Invalid(format!("'{}' {reason}", excerpt(key))));

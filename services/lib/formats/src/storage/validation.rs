@@ -1,6 +1,6 @@
 //! The keys that each type of storage has, for commands that write a section. Reading `storage.cfg` is more lenient.
 
-use super::Storage;
+use super::{Storage, StorageKind};
 use crate::{
     settings::{STORAGE, excerpt},
     syntax::text,
@@ -16,23 +16,25 @@ const BLOCK_CONTENT: &str = "images rootdir";
 /// The keys that decide which data a volume ID refers to.
 const FIXED_KEYS: &str = "path server export share subdir volume vgname thinpool base pool namespace";
 
-/// Each type, its required keys, and its optional keys.
-const TYPES: [(&str, &str, &str); 10] = [
-    ("dir", "path", "shared is_mountpoint"),
-    ("btrfs", "path", "shared is_mountpoint nocow"),
-    ("nfs", "", "server export options"),
-    ("cifs", "", "server share subdir username domain smbversion options"),
-    ("cephfs", "", "monhost subdir username fs-name fuse options"),
-    ("glusterfs", "", "server server2 volume transport"),
-    (
-        "lvm",
-        "vgname",
-        "shared base tagged_only saferemove saferemove-stepsize saferemove_throughput snapshot-as-volume-chain image-locking",
-    ),
-    ("lvmthin", "vgname thinpool", "min-free"),
-    ("zfspool", "pool", "sparse blocksize mountpoint min-free"),
-    ("rbd", "", "pool namespace data-pool monhost username krbd"),
-];
+/// The required and the optional keys of a supported type.
+fn keys(kind: StorageKind) -> Option<(&'static str, &'static str)> {
+    Some(match kind {
+        StorageKind::Directory => ("path", "shared is_mountpoint"),
+        StorageKind::Btrfs => ("path", "shared is_mountpoint nocow"),
+        StorageKind::Nfs => ("", "server export options"),
+        StorageKind::Cifs => ("", "server share subdir username domain smbversion options"),
+        StorageKind::CephFs => ("", "monhost subdir username fs-name fuse options"),
+        StorageKind::GlusterFs => ("", "server server2 volume transport"),
+        StorageKind::Lvm => (
+            "vgname",
+            "shared base tagged_only saferemove saferemove-stepsize saferemove_throughput snapshot-as-volume-chain image-locking",
+        ),
+        StorageKind::LvmThin => ("vgname thinpool", "min-free"),
+        StorageKind::ZfsPool => ("pool", "sparse blocksize mountpoint min-free"),
+        StorageKind::Rbd => ("", "pool namespace data-pool monhost username krbd"),
+        StorageKind::Unknown => return None,
+    })
+}
 
 fn has(words: &str, word: &str) -> bool {
     words.split_whitespace().any(|one| one == word)
@@ -87,8 +89,8 @@ impl Storage {
     /// The first fault, as part of a sentence.
     pub fn validate(&self) -> Result<(), String> {
         let kind = excerpt(&self.kind);
-        let Some((_, required, optional)) = TYPES.iter().find(|(known, ..)| *known == self.kind) else {
-            let types = TYPES.map(|(known, ..)| known).join(", ");
+        let Some((required, optional)) = keys(self.kind()) else {
+            let types = StorageKind::NAMES.map(|(name, _)| name).join(", ");
             return Err(format!("storages of the type '{kind}' are not supported; expected one of {types}"));
         };
         let (file_keys, content) =
@@ -101,7 +103,7 @@ impl Storage {
             self.required(key)?;
         }
         // The names of Ceph's pools, under the same key, have other rules.
-        if self.kind == "zfspool" {
+        if self.kind() == StorageKind::ZfsPool {
             self.dataset()?;
         }
         let mut words = text::list(self.settings.get("content").map_or("", String::as_str));
@@ -132,9 +134,13 @@ mod tests {
     #[test]
     fn the_types_and_keys_are_those_of_the_support_table() {
         let implemented = STORAGE.types.iter().flat_map(|row| row.patterns());
-        assert_eq!(implemented.filter(|(kind, _)| STORAGE.implements(kind)).count(), TYPES.len());
-        for (kind, required, optional) in TYPES {
-            assert!(STORAGE.implements(kind), "{kind}");
+        assert_eq!(
+            implemented.filter(|(kind, _)| STORAGE.implements(kind)).count(),
+            StorageKind::NAMES.len()
+        );
+        for (name, kind) in StorageKind::NAMES {
+            assert!(STORAGE.implements(name), "{name}");
+            let (required, optional) = keys(kind).unwrap();
             for key in [COMMON_KEYS, FILE_KEYS, FIXED_KEYS, required, optional].join(" ").split_whitespace() {
                 assert!(STORAGE.keys.knows(key), "{key}");
             }

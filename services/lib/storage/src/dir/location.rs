@@ -2,15 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use quorate_formats::{settings::STORAGE, storage::Storage, syntax::property::boolean};
-
-/// Storage types that are a network share, with the file system types that the kernel reports for them.
-const SHARE_TYPES: [(&str, &[&str]); 4] = [
-    ("nfs", &["nfs", "nfs4"]),
-    ("cifs", &["cifs", "smb3"]),
-    ("cephfs", &["ceph", "fuse.ceph-fuse"]),
-    ("glusterfs", &["fuse.glusterfs"]),
-];
+use quorate_formats::{storage::Storage, syntax::property::boolean};
 
 /// Keys that decide which files a volume ID refers to. Proxmox VE takes the first line of a repeated key and release 0.1.0 the last,
 /// so either value may be the one that the guests' disks depend on.
@@ -39,7 +31,7 @@ impl Location {
     /// # Errors
     /// Why no node can use this storage, as part of a sentence.
     pub fn of(storage: &Storage) -> Result<Self, String> {
-        if !STORAGE.implements(&storage.kind) {
+        if !storage.kind().is_supported() {
             let kind = &storage.kind;
             return Err(format!("storages of the type '{kind}' are not supported"));
         }
@@ -53,10 +45,10 @@ impl Location {
                 ));
             }
         }
-        let share = SHARE_TYPES.iter().find(|(kind, _)| *kind == storage.kind);
+        let file_systems = storage.kind().share_file_systems();
         let path = match storage.path() {
             Some(path) => relative("path", path)?,
-            None if share.is_some() => Path::new("mnt/pve").join(&storage.name),
+            None if !file_systems.is_empty() => Path::new("mnt/pve").join(&storage.name),
             None => return Err("it has no 'path'".to_owned()),
         };
         let mount_point = match storage.settings.get("is_mountpoint") {
@@ -72,8 +64,10 @@ impl Location {
         Ok(Self {
             path,
             mount_point,
-            file_systems: share.map(|(_, file_systems)| *file_systems).unwrap_or_default(),
-            creates_path: storage.flag("create-base-path", mkdir)? && can_be_created && share.is_none(),
+            file_systems,
+            creates_path: storage.flag("create-base-path", mkdir)?
+                && can_be_created
+                && file_systems.is_empty(),
             creates_subdirs: storage.flag("create-subdirs", mkdir)?,
             locks_images: storage.flag("image-locking", true)?,
         })

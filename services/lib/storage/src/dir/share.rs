@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_formats::storage::Storage;
+use quorate_formats::storage::{Storage, StorageKind};
 
 use super::{
     files,
@@ -41,7 +41,7 @@ pub(super) fn ensure_mounted(entry: &Storage, location: &Location, host: &Host) 
     check_vacant(&directory, location, &host.root).map_err(unusable)?;
     let (tool, mut options) = mount_tool(entry, host).map_err(unusable)?;
     options.extend(entry.settings.get("options").filter(|own| !own.is_empty()).cloned());
-    if entry.kind == "nfs" {
+    if entry.kind() == StorageKind::Nfs {
         // With `bg`, the tool reports success and keeps trying.
         options.push("fg".to_owned());
     }
@@ -65,9 +65,9 @@ pub(super) fn ensure_mounted(entry: &Storage, location: &Location, host: &Host) 
 fn source(entry: &Storage) -> Option<String> {
     let server = entry.settings.get("server")?;
     let server = if server.parse::<Ipv6Addr>().is_ok() { format!("[{server}]") } else { server.clone() };
-    match entry.kind.as_str() {
-        "nfs" => Some(format!("{server}:{}", entry.settings.get("export")?)),
-        "cifs" => {
+    match entry.kind() {
+        StorageKind::Nfs => Some(format!("{server}:{}", entry.settings.get("export")?)),
+        StorageKind::Cifs => {
             let subdir = entry.settings.get("subdir").map_or("", |subdir| subdir.trim_matches('/'));
             let source = format!("//{server}/{}/{subdir}", entry.settings.get("share")?);
             Some(source.trim_end_matches('/').to_owned())
@@ -133,7 +133,7 @@ fn mount_tool(entry: &Storage, host: &Host) -> Result<(Tool, Vec<String>), Strin
     if server.is_empty() || !server.chars().all(is_host) {
         return Err(format!("invalid 'server {server}': expected a host name or an IP address"));
     }
-    if entry.kind == "nfs" {
+    if entry.kind() == StorageKind::Nfs {
         let export = entry.required("export")?;
         if !export.starts_with('/') {
             return Err(format!("invalid 'export {export}': expected an absolute path"));
