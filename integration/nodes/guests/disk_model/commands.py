@@ -29,6 +29,7 @@ class Archive:
     is_vm: bool
     contents: dict[str, Content]
     is_template: bool
+    unused: list[Content]
     digest: str = ""
 
     def restore(self, path: Path, vmid: int) -> str:
@@ -257,7 +258,11 @@ class Chooser:
         command = self.simple("template", "", change)
         return replace(command, repair=("template: 1", command.line))
 
-    def backup(self) -> Command:
+    def backup(self) -> Command | None:
+        # Each restore over the guest adds the archive's unused volumes to those that it has.
+        if len(self.guest.unused) > 4:
+            return None
+        unused = [volume.content for volume in self.guest.unused]
         # These VMs have no system that could shut down.
         can_stop = not (self.guest.is_vm and self.guest.is_running)
         mode = self.rng.choice(["snapshot", "suspend"] + ["stop"] * can_stop)
@@ -265,7 +270,7 @@ class Chooser:
         return Command(
             f"vzdump {self.vmid} --storage local --mode {mode}",
             [self.on_guest(Guest.start if restarts else lambda _: None)],
-            archive=Archive(self.guest.is_vm, self.guest.contents(), self.guest.is_template),
+            archive=Archive(self.guest.is_vm, self.guest.contents(), self.guest.is_template, unused),
         )
 
     def restore(self) -> Command | None:
@@ -279,6 +284,7 @@ class Chooser:
             return None
         disks = {key: Volume(self.storage, content) for key, content in archive.contents.items()}
         guest = Guest(archive.is_vm, self.guest.node, disks, is_template=archive.is_template)
+        guest.unused = [Volume(self.storage, content) for content in archive.unused]
         line = f"{archive.restore(path, self.vmid)} --force --storage {self.storage}"
         return Command(line, [lambda world: world.overwrite(self.vmid, guest)], (BASE_IMAGE,))
 

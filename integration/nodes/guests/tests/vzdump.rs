@@ -59,6 +59,15 @@ async fn pipes_hooks_and_defaults_work_and_their_failures_harm_nothing() {
     hooks(node).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_archive_holds_the_unused_volumes_that_are_not_excluded() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    tokio::join!(unused_disks(lab.node(1)), unused_container_volumes(lab.node(1)));
+}
+
 async fn vm_streams(node: &Node) {
     // Larger than all buffers on the way.
     sh(node, "head -c 24M /dev/urandom >host.raw").await;
@@ -109,6 +118,57 @@ async fn container_streams(node: &Node) {
     assert_eq!(sh(node, state).await, before);
     let log = sh(node, "pct restore 200 - --force <ct.tar").await;
     assert!(log.contains("is kept as unused0"), "the excluded volume: {log}");
+}
+
+async fn unused_disks(node: &Node) {
+    let disks = "--scsi1 local:0.002 --scsi2 local:0.002,backup=0 --scsi3 local:0.002";
+    sh(
+        node,
+        &format!(
+            "qm create 120 --memory 16 --vga none --kvm 0 {disks}; qm set 120 --delete scsi1,scsi2,scsi3"
+        ),
+    )
+    .await;
+    let images = "var/lib/vz/images";
+    sh(node, &format!("cd {images}/120; head -c 1M /dev/urandom | dd of=vm-120-disk-0.raw conv=notrunc"))
+        .await;
+    sh(node, &format!("rm {images}/120/vm-120-disk-2.raw; qm start 120")).await;
+    let log = sh(node, "vzdump 120 --stdout 2>log | qmrestore - 121; qm stop 120; cat log").await;
+    assert!(log.contains("WARN: unused2 (local:120/vm-120-disk-2.raw) is not included"), "{log}");
+    assert_eq!(sh(node, "qm config 121 | grep unused").await, "unused0: local:121/vm-121-disk-0.raw\n");
+    sh(node, &format!("cd {images}; cmp 120/vm-120-disk-0.raw 121/vm-121-disk-0.raw")).await;
+
+    sh(
+        node,
+        "qm set 120 --unused0 local:120/vm-120-disk-0.raw,backup=0; vzdump 120 --stdout | qmrestore - 122",
+    )
+    .await;
+    assert!(!sh(node, "qm config 122").await.contains("unused"));
+}
+
+async fn unused_container_volumes(node: &Node) {
+    if !containers::has_lxc() {
+        return;
+    }
+    containers::create(node, "210", &["--mp0", "local:0.008,mp=/data", "--mp1", "local:0.008,mp=/other"])
+        .await;
+    sh(node, "pct start 210; pct exec 210 -- /bin/busybox sh -c 'echo detached >/data/file'; pct stop 210")
+        .await;
+    sh(node, "pct set 210 --delete mp0,mp1; truncate -s 0 var/lib/vz/images/210/vm-210-disk-2.raw").await;
+    let log =
+        sh(node, "pct start 210; vzdump 210 --stdout 2>log | pct restore 211 -; pct stop 210; cat log").await;
+    assert!(log.contains("WARN: unused1 (local:210/vm-210-disk-2.raw) is not included"), "{log}");
+    // The second generation shows that the first restore has left nothing in the way.
+    sh(node, "vzdump 211 --stdout | pct restore 212 -").await;
+    assert_eq!(sh(node, "pct config 212 | grep unused").await, "unused0: local:212/vm-212-disk-1.raw\n");
+    sh(node, "pct set 212 --mp0 local:212/vm-212-disk-1.raw,mp=/data; pct start 212").await;
+    assert_eq!(sh(node, "pct exec 212 -- /bin/busybox cat /data/file; pct stop 212 >&2").await, "detached\n");
+    sh(
+        node,
+        "pct set 211 --unused0 local:211/vm-211-disk-1.raw,backup=0; vzdump 211 --stdout | pct restore 213 -",
+    )
+    .await;
+    assert!(!sh(node, "pct config 213").await.contains("unused"));
 }
 
 async fn hooks(node: &Node) {

@@ -211,6 +211,13 @@ impl Stage {
         Directory::open(&self.root(), &self.ids).map_err(Error::container(self.vmid, ROOTFS))
     }
 
+    /// Mounts the unused volumes below `top`, and returns whether there are any.
+    pub fn add_unused(&self, top: &Path) -> Result<bool, String> {
+        let unused: Vec<&Mount> = self.mounts.iter().filter(|mount| mount.is_unused()).collect();
+        unused.iter().try_for_each(|mount| self.add_to_tree(top, mount))?;
+        Ok(!unused.is_empty())
+    }
+
     /// Makes all writes durable, and fails if one was lost, as on a full storage. The unmount would not report that.
     pub fn sync(&self) -> Result<(), Error> {
         for mount in &self.mounts {
@@ -260,7 +267,9 @@ impl Stage {
             mount_alone(mount, source, &alone).map_err(Error::container(self.vmid, &mount.key))?;
             drop(device);
             staging.update(|held| held.mount_points.push(alone.clone()))?;
-            self.add_to_tree(mount, &alone).map_err(Error::container(self.vmid, &mount.key))?;
+            if !mount.is_unused() {
+                self.add_to_tree(&self.root(), mount).map_err(Error::container(self.vmid, &mount.key))?;
+            }
         }
         Ok(())
     }
@@ -277,9 +286,9 @@ impl Stage {
         fs::File::open("/proc/thread-self/ns/mnt")
     }
 
-    fn add_to_tree(&self, wanted: &Mount, alone: &Path) -> Result<(), String> {
-        let target = Directory::open(&self.root(), &self.ids)?.mount_point(&wanted.target)?;
-        bind(alone, &descriptor_path(&target))
+    fn add_to_tree(&self, top: &Path, wanted: &Mount) -> Result<(), String> {
+        let target = Directory::open(top, &self.ids)?.mount_point(&wanted.target)?;
+        bind(&volume_directory(&self.directory, &wanted.key), &descriptor_path(&target))
             .map_err(|errno| format!("cannot mount it at /{}: {}", wanted.target, errno.desc()))
     }
 }

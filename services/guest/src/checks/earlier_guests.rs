@@ -3,10 +3,7 @@
 //! The gateway attributes a volume or an archive to the VMID in its name. Unless there is evidence that it is of the present
 //! guest, it also needs `Datastore.Allocate` on its storage.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::{Bound, RangeBounds as _},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use guest_core::archive::{Name, name::Timestamp};
 use guestd_volumes::VolumeUsers;
@@ -43,11 +40,8 @@ fn backup_file(volume_id: &str) -> Option<FileId> {
     volume_id.parse::<FileId>().ok().filter(|file| file.kind() == FileType::Backup)
 }
 
-/// The times at which the archives of the present guest with a VMID can have begun; `None` if no archive is known to be its own.
-async fn lifetime(
-    guests: &Guests,
-    vmid: Vmid,
-) -> Result<Option<(Bound<Timestamp>, Bound<Timestamp>)>, Error> {
+/// The time since which the archives of a VMID are those of its present guest; `None` if no archive is known to be its own.
+async fn owned_since(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, Error> {
     let Some(placement) = guests.placement(vmid).await? else { return Ok(None) };
     let Some(file) = guests.store.get(&placement.config_path(vmid)).await? else { return Ok(None) };
     // Until a new guest is committed, its configuration has only the lock, and the record is that of its predecessor.
@@ -55,8 +49,7 @@ async fn lifetime(
         return Ok(None);
     }
     // A damaged record proves nothing.
-    let created = retention::recorded_creation(guests, vmid).await.ok();
-    Ok(created.map(|time| (time.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded)))
+    Ok(creation::read(guests, vmid).await.ok().and_then(|record| retention::recorded_since(&record)))
 }
 
 /// The backups among the IDs of one storage whose guest does not exist, or is not the one that has their VMID.
@@ -71,7 +64,7 @@ pub(crate) async fn archives(
         .collect();
     let mut lifetimes = BTreeMap::new();
     for vmid in BTreeSet::from_iter(names.iter().map(|(_, name)| name.vmid)) {
-        lifetimes.insert(vmid, lifetime(guests, vmid).await?);
+        lifetimes.insert(vmid, owned_since(guests, vmid).await?);
     }
     if names.is_empty() {
         return Ok(BTreeSet::new());
@@ -80,7 +73,7 @@ pub(crate) async fn archives(
     let directory = storage.directory()?.join(DUMP);
     let examine = move || {
         let is_present = |name: Name| {
-            lifetimes[&name.vmid].is_some_and(|times| times.contains(&name.begun))
+            lifetimes[&name.vmid].is_some_and(|since| since <= name.begun)
                 && retention::is_unmarked(&directory, name)
         };
         Ok(names.into_iter().filter(|(_, name)| !is_present(*name)).map(|(id, _)| id).collect())
@@ -150,7 +143,8 @@ mod tests {
     use super::*;
     use crate::testing::{FakeStore, guests};
 
-    /// VM 100 was created in November 2023, and VM 101 at an unknown time. VM 102 is being created.
+    /// VM 100 was created in November 2023, and VM 101 at an unknown time before its first backup then. VM 102 is being
+    /// created, and nothing is known of VM 104.
     fn cluster() -> FakeStore {
         let configd = FakeStore::default();
         configd.put(
@@ -161,6 +155,8 @@ mod tests {
         configd.put("nodes/hp2/qemu-server/101.conf", "memory: 16\n");
         configd.put("nodes/hp1/qemu-server/102.conf", "lock: create\n");
         configd.put("priv/quorate/jobs/created/100.json", r#"{"time":1700000000}"#);
+        configd.put("priv/quorate/jobs/created/101.json", r#"{"time":0,"first_backup":1700000000}"#);
+        configd.put("nodes/hp2/qemu-server/104.conf", "memory: 16\n");
         configd
     }
 
@@ -184,7 +180,9 @@ mod tests {
             ("100-2024_01_01-00_00_00", true),
             ("100-2025_01_01-00_00_00", false),
             ("100-renamed", false),
-            ("101-2022_01_01-00_00_00", true),
+            ("101-2022_01_01-00_00_00", false),
+            ("101-2024_01_01-00_00_00", true),
+            ("104-2024_01_01-00_00_00", false),
             ("102-2022_01_01-00_00_00", false),
             ("103-2022_01_01-00_00_00", false),
         ] {

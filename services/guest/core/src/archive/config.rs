@@ -77,7 +77,7 @@ pub fn host_disk_line(key: &str) -> String {
 /// A disk as an archive knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchivedDisk {
-    /// A slot such as `scsi0`, or `efidisk0` or `tpmstate0`.
+    /// A slot such as `scsi0`, or `efidisk0`, `tpmstate0` or `unusedN`.
     pub key: String,
     /// Its name among the archive's disks.
     pub device: String,
@@ -241,6 +241,10 @@ impl ArchivedConfig {
                 }
                 continue;
             };
+            if references::is_unused_key(key) {
+                config.set(key, &volume.to_string());
+                continue;
+            }
             let error = |reason: String| KeyError { key: key.clone(), reason };
             let mut options = Properties::parse(value, Some("file")).map_err(|why| error(why.to_string()))?;
             for old in ["file", "volume", "size", "format"] {
@@ -304,7 +308,8 @@ fn is_plain_cdrom(key: &str, value: &str) -> bool {
 
 fn disk(map: &str) -> Option<ArchivedDisk> {
     let mut parts = record::fields(map);
-    let key = parts.next().filter(|key| references::is_disk_key(key))?.to_owned();
+    let key =
+        parts.next().filter(|key| references::is_disk_key(key) || references::is_unused_key(key))?.to_owned();
     let device = parts.next()?.to_owned();
     let storage = parts.next()?.to_owned();
     // What we cannot store is stored as it is read: as raw bytes.

@@ -6,7 +6,9 @@ use quorate_formats::guest::{
     container::{Interface, Mount, keys},
     keys::KeyError,
     network,
+    references::is_unused_key,
 };
+use quorate_formats::syntax::property;
 
 use crate::archive::Trust;
 
@@ -63,6 +65,20 @@ pub fn from_archive(bytes: &[u8], trust: &Trust) -> Result<(VmConfig, Vec<String
         }
     }
     Ok((config, remarks))
+}
+
+/// The `unusedN` lines of an archive that has their files. Other programs archive such lines without the files and without
+/// `backup=1`.
+#[must_use]
+pub fn archived_unused(bytes: &[u8]) -> Vec<(String, String)> {
+    let lines = VmConfig::parse(bytes).unwrap_or_default().entries();
+    lines.into_iter().filter(|(key, line)| is_unused_key(key) && has_files(line)).collect()
+}
+
+/// Whether an archive has the files of the volume with this archived line.
+#[must_use]
+pub fn has_files(line: &str) -> bool {
+    property::find(line, "backup").and_then(property::boolean) == Some(true)
 }
 
 /// A line for a copy of its volume on another storage: `shared=1` described the original, and would make a migration leave the

@@ -11,22 +11,25 @@ use guestd_container::{
 };
 use guestd_volumes::{Held, ScratchFile};
 use quorate_formats::{
-    guest::container::{Mount, ROOTFS},
+    guest::{
+        container::{Mount, ROOTFS},
+        references::Disk,
+    },
     syntax::property,
 };
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use super::{
     compression::Compressor,
     relay::{self, Chunks, Relay},
     run::Dump,
-    stop_mode, tar,
+    stop_mode, tar, unused,
     vma_writer::CopyError,
 };
 use crate::{
     engine::space::{device_and_free_bytes, temporary_limit},
     error::{Error, VolumeError},
-    ops::{power::container::check_container_start, snapshot},
+    ops::{power::start::check_restart, snapshot},
     registry::Guests,
     task::Task,
 };
@@ -61,6 +64,16 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
     }
     let mut located = guests.containers.locate_mounts(vmid, included).await?;
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+    let mut detached = Vec::new();
+    for disk in unused::find(guests, &task.progress, vmid, config).await? {
+        match locate_unused(guests, vmid, &disk, ids.clone()).await {
+            Ok(one) => {
+                archived.set(&disk.key, &one.mount.to_string());
+                detached.push(one);
+            }
+            Err(error) => unused::warn_omitted(&task.progress, &disk, &error),
+        }
+    }
     let text = archived.to_string();
     let rules = firewall_rules.unwrap_or_default();
     let start = move || {
@@ -78,21 +91,24 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
             hook.run("pre-stop").await?;
         }
         if !guests.is_running(vmid) {
-            return stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
+            return stage::with_mounted(&guests.storages, vmid, &[located, detached].concat(), ids, write)
+                .await;
         }
         let Some(timeout) = shutdown_timeout else {
             let copies = switch_to_copies(guests, task, vmid, &mut located, part).await?;
             hook.run_cleanup("pre-restart").await;
             hook.run_cleanup("post-restart").await;
-            let written = stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
+            let written =
+                stage::with_mounted(&guests.storages, vmid, &[located, detached].concat(), ids, write).await;
             for copy in copies {
                 copy.delete().await;
             }
             return written;
         };
-        check_container_start(guests, vmid, config).await?;
+        check_restart(guests, vmid, GuestKind::Container, config).await?;
         stop_mode::shut_down(guests, task, vmid, timeout).await?;
-        let written = stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
+        let written =
+            stage::with_mounted(&guests.storages, vmid, &[located, detached].concat(), ids, write).await;
         hook.run_cleanup("pre-restart").await;
         let restarted = stop_mode::start_again(guests, task, vmid, stop_mode::start_options()).await;
         stop_mode::record_restart(guests, vmid, restarted)?;
@@ -106,6 +122,18 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         stored.map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
     };
     relay::run(produce, store).await
+}
+
+/// Locates an unused volume, and checks that it can be mounted. Its line gets the size that a restore needs.
+async fn locate_unused(guests: &Guests, vmid: Vmid, disk: &Disk, ids: IdMap) -> Result<Located, Error> {
+    let found = guests.volumes.volume(&disk.volume).await?;
+    // A ZFS file system without a quota has no size.
+    let bytes =
+        if found.virtual_bytes > 0 { found.virtual_bytes } else { 2 * found.allocated_bytes + (1 << 30) };
+    let mount = Mount::parse(&disk.key, &format!("{},backup=1", disk.volume))?.on(disk.volume.clone(), bytes);
+    let mut located = guests.containers.locate_mounts(vmid, vec![mount]).await?;
+    stage::with_mounted(&guests.storages, vmid, &located, ids, |_| Ok::<(), Error>(())).await?;
+    Ok(located.remove(0))
 }
 
 /// The line of a mount point in an archive, which states whether the archive has its files. A restore must not delete a volume

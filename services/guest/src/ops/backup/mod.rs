@@ -27,5 +27,6 @@ pub(crate) mod run;
 pub(crate) mod stop_mode;
 pub(crate) mod stream;
 pub(crate) mod tar;
+mod unused;
 pub(crate) mod vm;
 pub(crate) mod vma_writer;

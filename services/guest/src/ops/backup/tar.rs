@@ -10,6 +10,7 @@ use std::{
 
 use guest_core::container::copy::{CONFIG, DIRECTORY, FIREWALL};
 use guestd_container::stage::Stage;
+use quorate_formats::guest::container::UNUSED_DIRECTORY;
 
 use super::vma_writer::{CopyError, Throttle};
 
@@ -25,7 +26,7 @@ const COMMON: [&str; 9] = [
     "--anchored",
 ];
 /// LXC creates the device nodes, which an unprivileged tar could not.
-const NOT_EXTRACTED: [&str; 4] = ["./dev/*", "dev/*", "lost+found", DIRECTORY];
+const NOT_EXTRACTED: [&str; 3] = ["dev/*", "lost+found", DIRECTORY];
 /// Directories whose contents are not archived, unless a volume that is backed up is mounted there. Source: vzdump(1).
 pub(crate) const TEMPORARY: [&str; 2] = ["tmp", "var/tmp"];
 const NOT_ARCHIVED: [&str; 1] = ["./var/run/?*.pid"];
@@ -149,6 +150,12 @@ pub(crate) fn extract(
     let mut command = tar(stage).map_err(CopyError::Archive)?;
     command.args(["--extract", "--preserve-permissions", "--block-number"]).args(packed);
     command.env("LANGUAGE", "C").stdout(File::create(stage.directory.join(END)).map_err(CopyError::Archive)?);
+    // The first pattern spares the directory of the unused volumes.
+    command.arg(if add_unused(stage, &stage.root())? {
+        "--exclude=./dev/[!.]*"
+    } else {
+        "--exclude=./dev/*"
+    });
     exclude(&mut command, stage, &NOT_EXTRACTED);
     let mut child = spawn(command.current_dir(stage.root()).stdin(Stdio::piped()))?;
     let copied = match pump(archive, &mut child.stdin.take().expect("it is piped"), throttle) {
@@ -192,7 +199,13 @@ pub(crate) fn create(
     }
     exclude(&mut command, stage, if exclusions.omits_temporary { &NOT_ARCHIVED } else { &[] });
     command.args([CONFIG, FIREWALL]);
+    // The unused volumes are mounted beside the tree, because a backup must not create directories in the root volume.
+    let unused = format!("./{UNUSED_DIRECTORY}");
+    if add_unused(stage, &stage.directory)? {
+        command.arg(&unused);
+    }
     // An exclusion applies only to the names after it.
+    command.arg(format!("--exclude={unused}"));
     for pattern in &exclusions.patterns {
         let root = if pattern.starts_with('/') { "." } else { "*/" };
         command.args(["--wildcards", &format!("--exclude={root}{pattern}")]);
@@ -201,6 +214,10 @@ pub(crate) fn create(
     let mut child = spawn(command.current_dir(&stage.directory).stdout(Stdio::piped()))?;
     let copied = pump(&mut child.stdout.take().expect("it is piped"), archive, throttle);
     finish(stage, child, copied)
+}
+
+fn add_unused(stage: &Stage, top: &Path) -> Result<bool, CopyError> {
+    stage.add_unused(top).map_err(|why| CopyError::Archive(io::Error::other(why)))
 }
 
 fn tar(stage: &Stage) -> io::Result<Command> {

@@ -18,7 +18,7 @@ use guestd_volumes::state_file;
 use quorate_daemon::clock::now;
 use quorate_formats::guest::{
     VmConfig,
-    references::{self, Disk, Reference},
+    references::{self, Disk, Reference, Section},
     settings,
     state_disk::{EFI, TPM},
     volume::Format,
@@ -29,13 +29,13 @@ use quorate_types::{GuestKind, Vmid};
 use super::{
     host_disk::{self, HostDisk},
     run::Dump,
-    stop_mode,
+    stop_mode, unused,
     vma_writer::{CopyError, Source, device, write_archive},
 };
 use crate::{
     engine::space,
     error::Error,
-    ops::power::{life_cycle::StartOptions, vm::check_restart},
+    ops::power::start::{StartOptions, check_restart},
     registry::Guests,
     task::{ProgressSink, Task},
 };
@@ -45,11 +45,18 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         vmid, config, firewall_rules, sink, part, compression, throttle, shutdown_timeout, hook, ..
     } = dump;
     let wanted = |one: &Reference| one.is_backed_up && !host_disk::is_host_disk(one);
-    let disks = guests.storages.disks(config, wanted, "exclude it with backup=0").await?;
+    let mut disks = guests.storages.disks(config, wanted, "exclude it with backup=0").await?;
+    for disk in unused::find(guests, &task.progress, vmid, config).await? {
+        match disk_bytes(guests, &disk).await {
+            Ok(_) => disks.push(disk),
+            Err(error) => unused::warn_omitted(&task.progress, &disk, &error),
+        }
+    }
     let host_disks = host_disk::find(guests, config).await?;
     let keys: Vec<&String> =
         disks.iter().map(|disk| &disk.key).chain(host_disks.iter().map(|disk| &disk.key)).collect();
-    log_all_but(&task.progress, config, &keys, "the archive");
+    let is_reported = |one: &Reference| keys.contains(&&one.key) || references::is_unused_key(&one.key);
+    log_all_but(&task.progress, config, is_reported, "the archive");
     let mut header = Header { id: rand::random(), time: now(), ..Header::default() };
     let mut text = config::to_archive(config, &disks);
     for (index, disk) in disks.iter().enumerate() {
@@ -76,10 +83,12 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
     let vm = match (guests.vm(vmid), shutdown_timeout) {
         (Some(_), Some(timeout)) => {
             // The restarted QEMU exports the disks, so it must open those that the archive's configuration names.
-            let keeps_pending = config.pending_keys().iter().any(|key| keys.contains(&key));
+            let is_archived = |one: &Reference| disks.iter().any(|disk| one.volume() == Some(&disk.volume));
+            let keeps_pending = config.pending_keys().iter().any(|key| keys.contains(&key))
+                || references::active(&config.pending()).iter().any(is_archived);
             let current = config.without_sections();
             let config = if keeps_pending { &current } else { config };
-            check_restart(guests, vmid, config).await?;
+            check_restart(guests, vmid, GuestKind::Vm, config).await?;
             if keeps_pending {
                 task.progress.log("the pending changes stay pending, because one affects an archived disk");
             }
@@ -112,13 +121,18 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
 
 /// Names each volume of the current configuration that is not among the copied disks.
 pub(crate) fn log_omitted(progress: &ProgressSink, config: &VmConfig, disks: &[Disk], copy: &str) {
-    log_all_but(progress, config, &Vec::from_iter(disks.iter().map(|disk| &disk.key)), copy);
+    log_all_but(progress, config, |one| disks.iter().any(|disk| disk.key == one.key), copy);
 }
 
-fn log_all_but(progress: &ProgressSink, config: &VmConfig, keys: &[&String], copy: &str) {
+fn log_all_but(
+    progress: &ProgressSink,
+    config: &VmConfig,
+    is_exempt: impl Fn(&Reference) -> bool,
+    copy: &str,
+) {
     for reference in references::active(config) {
-        let is_copied = reference.is_attached() && keys.contains(&&reference.key);
-        if !is_copied && reference.target != references::Target::Iso && !reference.is_cloudinit() {
+        let is_exempt = reference.section == Section::Current && is_exempt(&reference);
+        if !is_exempt && reference.target != references::Target::Iso && !reference.is_cloudinit() {
             progress.log(format!("{reference} is not included in {copy}"));
         }
     }

@@ -9,7 +9,11 @@ use std::{
 
 use guest_core::{
     archive::Trust,
-    container::{IdMap, copy, setup},
+    container::{
+        IdMap,
+        copy::{self, has_files},
+        setup,
+    },
 };
 use guestd_container::{
     stage::{self, Located},
@@ -21,6 +25,7 @@ use quorate_formats::{
         VmConfig,
         container::{Mount, ROOTFS, Source},
         keys::KeyError,
+        references,
     },
     syntax::property::{self, Properties},
 };
@@ -55,6 +60,8 @@ pub(super) struct Archive {
     archived: VmConfig,
     /// The same with the settings of the request.
     config: VmConfig,
+    /// The lines of the unused volumes whose files it has.
+    unused: Vec<(String, String)>,
     rules: Vec<u8>,
     content: Content,
     /// The container gets an identity of its own, as a clone does.
@@ -92,7 +99,7 @@ pub(super) async fn open(
     if !config.flag("unprivileged") {
         task.progress.log("the container is privileged: its root user is root on the host");
     }
-    Ok(Archive { archived, config, rules, content, is_copy })
+    Ok(Archive { archived, config, unused: copy::archived_unused(&text), rules, content, is_copy })
 }
 
 /// Extracts the files into new volumes.
@@ -102,8 +109,8 @@ pub(super) async fn unpack(
     archive: Archive,
 ) -> Result<Unpacked, Error> {
     let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
-    let Archive { archived, mut config, rules, content, is_copy } = archive;
-    let located = allocate_restored(guests, task, reservation, request, &mut config).await?;
+    let Archive { archived, mut config, unused, rules, content, is_copy } = archive;
+    let located = allocate_restored(guests, task, reservation, request, &mut config, unused).await?;
     // Now that its volumes are its own, and before anything is extracted.
     access.check_container_clone(vmid, &config)?;
     let (old, mounts) = (reservation.old.as_ref(), Mount::all(&config).map_err(Error::setting(vmid))?);
@@ -121,11 +128,14 @@ async fn allocate_restored(
     reservation: &Reservation<'_>,
     request: &RestoreRequest,
     config: &mut VmConfig,
+    unused: Vec<(String, String)>,
 ) -> Result<Vec<Located>, Error> {
     let (vmid, mut located) = (reservation.vmid, Vec::new());
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
-    for (key, line) in config.entries().into_iter().filter(|(key, _)| Mount::is_key(key)) {
-        let (mount, storage, bytes) = if request.entries.iter().any(|entry| entry.key == key) {
+    let mut detached = VmConfig::default();
+    for (key, line) in config.entries().into_iter().filter(|(key, _)| Mount::is_key(key)).chain(unused) {
+        let is_requested = Mount::is_key(&key) && request.entries.iter().any(|entry| entry.key == key);
+        let (mount, storage, bytes) = if is_requested {
             let mount = Mount::parse(&key, &line)?;
             let Source::New { storage, size } = mount.source.clone() else { continue };
             (mount, storage, bytes_of(size))
@@ -145,11 +155,13 @@ async fn allocate_restored(
             }
             (mount, storage, bytes)
         };
-        let new = reservation.allocate(config, &mount, &storage, bytes).await?;
+        let lines = if mount.is_unused() { &mut detached } else { &mut *config };
+        let new = reservation.allocate(lines, &mount, &storage, bytes).await?;
         task.progress.log(format!("{key}: {bytes} bytes to {}", new.path.display()));
         volumes::format(&guests.storages, &new, &ids).await?;
         located.push(new);
     }
+    references::keep_as_unused(config, &references::active(&detached));
     Mount::all(config).map_err(Error::setting(vmid))?;
     located.sort_by(|a, b| a.mount.target.cmp(&b.mount.target));
     Ok(located)
@@ -164,11 +176,6 @@ async fn restore_storage(guests: &Guests, requested: &str, former: String) -> St
         Err(VolumeError::StorageUnknown(_)) => DEFAULT_STORAGE.to_owned(),
         _ => former,
     }
-}
-
-/// Whether an archive has the files of the mount point with this archived line.
-fn has_files(line: &str) -> bool {
-    property::find(line, "backup").and_then(property::boolean) == Some(true)
 }
 
 /// The keys whose mount point is backed up, at the same path, in the archive, in the old container and in the new one.

@@ -72,7 +72,7 @@ pub(crate) fn rolled_back(now: &VmConfig, name: &str, snapshot: &VmConfig) -> Vm
         config.remove(&reference.key);
     }
     let former = references::active(now);
-    former.iter().filter(|one| one.is_unused()).for_each(|one| config.set(&one.key, &one.text));
+    former.iter().filter(|one| one.is_unused()).for_each(|one| config.set(&one.key, &one.unused_line()));
     references::drop_stale_unused(&mut config);
     references::keep_as_unused(&mut config, &former);
     config

@@ -111,6 +111,16 @@ pub fn masked<'a>(path: &str, content: &'a [u8]) -> Cow<'a, [u8]> {
     replaced(content, &text, find(path, &text).into_iter().map(|secret| (secret.span, MASK)).collect())
 }
 
+/// The bytes from which to compute a file's digest for a caller. A hash of the whole file would let the caller guess a masked
+/// secret offline, so a file with a secret is represented by its masked text and its version in the config store.
+#[must_use]
+pub fn digest_input<'a>(path: &str, content: &'a [u8], version: u64) -> Cow<'a, [u8]> {
+    match masked(path, content) {
+        Cow::Owned(masked) => [&masked[..], &version.to_be_bytes()].concat().into(),
+        unchanged => unchanged,
+    }
+}
+
 /// The `written` file, with the secrets of the `stored` one in place of their masks.
 ///
 /// # Errors

@@ -25,6 +25,8 @@ const NUMBERED_KEYS: [&str; 8] = ["ide", "sata", "scsi", "virtio", "efidisk", "t
 const SINGLE_KEYS: [&str; 4] = ["rootfs", "vmstate", "fleecing-images", TPM_COPY];
 /// Disks of a VM that are on no bus: the UEFI variables and the TPM's state.
 const STATE_KEYS: [&str; 2] = [EFI, TPM];
+/// The only option of an `unusedN` line.
+const NOT_BACKED_UP: &str = ",backup=0";
 
 /// The part of a configuration that a line is in.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,6 +129,12 @@ impl Reference {
         self.key.starts_with("unused")
     }
 
+    /// The value of an `unusedN` line for it. A volume that was excluded from backups stays excluded.
+    #[must_use]
+    pub fn unused_line(&self) -> String {
+        format!("{}{}", self.text, if self.is_backed_up { "" } else { NOT_BACKED_UP })
+    }
+
     /// Whether it is the volume of a cloud-init drive, on any type of storage.
     #[must_use]
     pub fn is_cloudinit(&self) -> bool {
@@ -178,6 +186,19 @@ impl fmt::Display for Reference {
 pub fn is_volume_key(key: &str) -> bool {
     let stem = key.trim_end_matches(|c: char| c.is_ascii_digit());
     SINGLE_KEYS.contains(&key) || (stem != key && NUMBERED_KEYS.contains(&stem))
+}
+
+/// Whether a key is `unused0` to `unused255`.
+#[must_use]
+pub fn is_unused_key(key: &str) -> bool {
+    let number = key.strip_prefix("unused").and_then(|number| number.parse::<u8>().ok());
+    number.is_some_and(|number| key == format!("unused{number}"))
+}
+
+/// The volume in the value of an `unusedN` line, which is `VOLUME` or `VOLUME,backup=0`.
+#[must_use]
+pub fn unused_volume(line: &str) -> &str {
+    line.strip_suffix(NOT_BACKED_UP).unwrap_or(line)
 }
 
 /// Whether a VM can have a disk under this key.
@@ -252,7 +273,7 @@ pub fn keep_as_unused<'a>(
         if reference.identity().is_some_and(|identity| present.insert(identity))
             && let Some(key) = keys.find(|key| config.get(key).is_none())
         {
-            config.set(&key, &reference.text);
+            config.set(&key, &reference.unused_line());
             added.push((key, reference.text.clone()));
         }
     }
@@ -440,6 +461,17 @@ mod tests {
         for bad in ["scsi31: local:100/a.raw", "scsi0: local:100/a.raw,file=local:100/b.raw"] {
             assert!(disks(&parse(bad), |_| true).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_detached_disk_stays_excluded_from_backups() {
+        let mut config = parse("");
+        keep_as_unused(
+            &mut config,
+            &active(&parse("scsi0: s:100/a.raw,ssd=1\nscsi1: s:100/b.raw,backup=no\n")),
+        );
+        assert_eq!(config.to_string(), "unused0: s:100/a.raw\nunused1: s:100/b.raw,backup=0\n");
+        assert_eq!(Vec::from_iter(active(&config).iter().map(|one| one.is_backed_up)), [true, false]);
     }
 
     #[test]

@@ -131,7 +131,10 @@ pub fn without_kept_volume(vmid: Vmid, config: &VmConfig, key: &str, value: &str
 /// The existing volume that a VM's key refers to. A host path is an error.
 fn volume_of(key: &str, value: &str) -> Result<Option<VolumeId>, String> {
     if is_unused(key) {
-        return value.parse::<VolumeId>().map(Some).map_err(|why| why.to_string());
+        return super::references::unused_volume(value)
+            .parse::<VolumeId>()
+            .map(Some)
+            .map_err(|why| why.to_string());
     }
     if matches!(key, EFI | TPM) {
         return Ok(StateDisk::parse(value).map_err(|why| why.to_string())?.volume().cloned());

@@ -99,7 +99,7 @@ pub static CONTAINER: Schema = Schema {
         implemented("unused[256]", Any, "a detached volume")
             .set_by(Root, DISKS)
             .applies(AtOnce)
-            .parser(parse::only_removable),
+            .parser(parse::volume),
         options("mp[256]", Some("volume"), &MOUNT_POINT).set_by(User, DISKS).parser(parse::mount),
         options("dev[256]", Some("path"), &DEVICE).set_by(Host, OPTIONS).parser(parse::device),
         options("net[32]", None, &NIC).set_by(User, NETWORK).parser(parse::interface),

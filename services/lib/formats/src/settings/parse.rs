@@ -57,7 +57,7 @@ pub(super) fn state_disk(_: &str, value: &str) -> Result<(), String> {
 }
 
 pub(super) fn volume(_: &str, value: &str) -> Result<(), String> {
-    verdict(value.parse::<VolumeId>())
+    verdict(crate::guest::references::unused_volume(value).parse::<VolumeId>())
 }
 
 pub(super) fn startup(_: &str, value: &str) -> Result<(), String> {
@@ -95,10 +95,6 @@ pub(super) fn vga(_: &str, value: &str) -> Result<(), String> {
     let properties = Properties::parse(value, Some("type")).map_err(|why| why.to_string())?;
     let kind = properties.get("type").unwrap_or("std");
     require(VGA.row("type", kind).is_some(), kind, "a graphics adapter, such as std")
-}
-
-pub(super) fn only_removable(_: &str, _: &str) -> Result<(), String> {
-    Err("the key is maintained by the daemons and cannot be set".to_owned())
 }
 
 /// QEMU would take a type such as `kernel=/path` for an option.

@@ -14,7 +14,10 @@ use std::{
 use guest_core::archive::{Name, Retention, name::Timestamp};
 use guestd_volumes::Place;
 use jiff::tz::TimeZone;
-use quorate_formats::{guest::VmConfig, syntax::property};
+use quorate_formats::{
+    guest::{VmConfig, creation::Creation},
+    syntax::property,
+};
 use quorate_proto::task::v1::TaskOutcome;
 use quorate_storage::content::is_protected;
 use quorate_types::{GuestKind, Vmid};
@@ -93,10 +96,11 @@ async fn known_since(guests: &Guests, new: Name, config: &VmConfig, start_time: 
     if let Some(created) = recorded_creation(guests, new.vmid).await?.filter(is_past) {
         return Ok(Since::Creation(meta.map_or(created, |meta| meta.max(created))));
     }
+    // The time is recorded even beside a `ctime`, because only a record gives the guest's users access to its archives.
+    let seconds = creation::first_backup(guests, new.vmid, start_time).await?;
     if let Some(meta) = meta {
         return Ok(Since::Meta(meta));
     }
-    let seconds = creation::first_backup(guests, new.vmid, start_time).await?;
     let first = i64::try_from(seconds).ok().and_then(|seconds| local_time(seconds, TimeZone::system()));
     Ok(Since::FirstBackup(first.map_or(new.begun, |first| first.min(new.begun))))
 }
@@ -271,9 +275,15 @@ fn creation_time(config: &VmConfig, zone: TimeZone) -> Option<Timestamp> {
 }
 
 /// When the VMID was last given to a new guest, on any node.
-pub(crate) async fn recorded_creation(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, Error> {
+async fn recorded_creation(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, Error> {
     let seconds = creation::time(guests, vmid).await?;
     Ok(seconds.and_then(|seconds| local_time(i64::try_from(seconds).ok()?, TimeZone::system())))
+}
+
+/// The time since which the record proves that the present guest has had its VMID: that of its creation or else its first backup.
+pub(crate) fn recorded_since(record: &Creation) -> Option<Timestamp> {
+    let seconds = Some(record.time).filter(|time| *time != 0).or(record.first_backup)?;
+    local_time(i64::try_from(seconds).ok()?, TimeZone::system())
 }
 
 /// Marks the archives from before the task that created a container. Release 0.2.0 recorded no other creation time.

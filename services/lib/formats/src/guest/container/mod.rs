@@ -8,4 +8,4 @@ pub mod keys;
 mod mount;
 
 pub use interface::{Addressing, Interface};
-pub use mount::{Mount, ROOTFS, Source, initial_rootfs};
+pub use mount::{Mount, ROOTFS, Source, UNUSED_DIRECTORY, initial_rootfs};

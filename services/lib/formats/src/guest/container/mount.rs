@@ -7,6 +7,7 @@ use crate::{
         VmConfig,
         drive::{self, Medium},
         keys::KeyError,
+        references::is_unused_key,
         volume::{Format, VolumeId},
     },
     settings::excerpt,
@@ -15,6 +16,9 @@ use crate::{
 
 /// The key of the root file system.
 pub const ROOTFS: &str = "rootfs";
+/// The directory of an archive that holds the files of the unused volumes, by key. It is below `/dev`, which a program that does
+/// not know it leaves out of a restore.
+pub const UNUSED_DIRECTORY: &str = "dev/.vzdump";
 
 /// The initial value of [`ROOTFS`], on another storage.
 #[must_use]
@@ -46,7 +50,7 @@ pub enum Source {
 /// The root file system or a mount point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
-    /// `rootfs` or `mpN`.
+    /// `rootfs` or `mpN`; in a backup or a restore, also `unusedN`.
     pub key: String,
     /// What is mounted.
     pub source: Source,
@@ -82,6 +86,7 @@ impl Mount {
         let target = match (key, options.get("mp")) {
             (ROOTFS, _) if is_of_host => Err("a path of the host cannot be the root volume".to_owned()),
             (ROOTFS, _) => Ok(String::new()),
+            _ if is_unused_key(key) && !is_of_host => Ok(format!("{UNUSED_DIRECTORY}/{key}")),
             (_, None) => Err("the option 'mp' is missing; add mp=/data, for example".to_owned()),
             (_, Some(path)) => target(path),
         };
@@ -131,6 +136,12 @@ impl Mount {
     #[must_use]
     pub fn is_of_host(&self) -> bool {
         matches!(self.source, Source::Directory(_) | Source::Device(_))
+    }
+
+    /// Whether it is a detached volume, which is not a part of the container's tree.
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        is_unused_key(&self.key)
     }
 
     /// The `size` option in bytes.
