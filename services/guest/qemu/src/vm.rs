@@ -308,6 +308,28 @@ impl Vm {
         save_run_state(&self.directory, &run_state)
     }
 
+    /// Runs `work` while the VM is paused. The caller holds the guest lock.
+    pub async fn while_paused<T, E: From<Error>>(
+        &self,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        self.query_status().await.map_err(Error::qmp(self.vmid))?;
+        // Replication ends a pause of its own at any time, unless the VM is also paused from here.
+        if self.status() != "running" && !self.replication.should_run() {
+            return work.await;
+        }
+        // This is persisted first, so that a restarted guestd resumes the VM.
+        self.set_paused_by_daemon(true)?;
+        let done = match self.execute("stop", Value::Null).await {
+            Ok(_) => work.await,
+            Err(error) => Err(error.into()),
+        };
+        self.execute("cont", Value::Null).await?;
+        self.set_paused_by_daemon(false)?;
+        self.query_status().await.map_err(Error::qmp(self.vmid))?;
+        done
+    }
+
     /// Persists whether guestd has frozen the guest's file systems.
     pub(crate) fn set_frozen_by_daemon(&self, frozen: bool) -> Result<(), Error> {
         let mut run_state = self.run_state.lock();

@@ -10,6 +10,7 @@
 //! | `fingerprint.rs` | whether its volumes have changed |
 //! | `cluster_lock.rs` | the lock of shared LVM |
 //! | `files.rs` | container templates and snippets |
+//! | `snapshots.rs` | the snapshots of single volumes |
 
 mod cluster_lock;
 mod config;
@@ -19,6 +20,7 @@ mod gate;
 mod health;
 pub(crate) mod online;
 pub(crate) mod place;
+pub(crate) mod snapshots;
 
 use std::sync::Arc;
 
