@@ -55,6 +55,11 @@ impl Current {
             file: file.map(|file| (file.head().version, *file.digest(), file.content().clone())),
         }
     }
+
+    fn has_secret(&self, path: &ConfigPath) -> bool {
+        let masked = self.file.as_ref().map(|(_, _, content)| secrets::masked(path.as_str(), content));
+        matches!(masked, Some(Cow::Owned(_)))
+    }
 }
 
 /// Keys are stored beside public files, too (`nodes/hp1/pve-ssl.key`), and so are their temporary and backup copies.
@@ -99,6 +104,15 @@ impl Access {
             return masked.into();
         }
         content
+    }
+
+    /// The store's checksum as this caller may read it. It is a sum, so the difference between two versions is the hash of the
+    /// entry that has changed, and would confirm a guess of a secret. Hashing the sum removes that relation.
+    pub(crate) fn checksum(self, checksum: String) -> String {
+        match self {
+            Self::Full => checksum,
+            Self::Public => data_encoding::HEXLOWER.encode(&config_store_core::sha256(checksum.as_bytes())),
+        }
     }
 
     /// A change as this caller's watch reports it. A rename across the boundary looks like a write or a deletion.
@@ -175,6 +189,10 @@ fn authorize_session(
     current: &impl Fn(&ConfigPath) -> Current,
 ) -> Result<Operation, Error> {
     match &operation {
+        // The result would confirm a guess of the secret.
+        Operation::Check { path, expect: Expect::Digest(_) } if current(path).has_secret(path) => {
+            return Err(denied(path, "it has a masked secret, so check its version instead of its SHA-256"));
+        }
         Operation::Check { .. } => {}
         Operation::Put { path, expect, content } => {
             let current = current(path);

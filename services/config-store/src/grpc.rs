@@ -374,6 +374,7 @@ impl ConfigService for Grpc {
             mount: self.mount.to_string(),
             configuration_notes: self.notes.get(),
             conf_state: self.notes.state(),
+            checksum: Access::of(&request).checksum(status.checksum),
             ..status
         }))
     }

@@ -95,6 +95,19 @@ fn private_paths_are_closed_to_sessions() {
 }
 
 #[test]
+fn no_hash_lets_a_session_confirm_a_guess_of_a_secret() {
+    let check = |access: Access, content: &'static str| {
+        let file = Some((1, [0; 32], Bytes::from(content)));
+        let current = |_: &ConfigPath| Current { file: file.clone(), ..Current::default() };
+        access.authorize(Operation::Check { path: path(VM), expect: Expect::Digest([0; 32]) }, current)
+    };
+    assert!(matches!(check(Access::Public, "cipassword: a\n"), Err(Error::OperatorOnly { .. })));
+    assert!(check(Access::Public, "memory: 16\n").is_ok() && check(Access::Full, "cipassword: a\n").is_ok());
+    assert_eq!(Access::Full.checksum("01".into()), "01");
+    assert!(Access::Public.checksum("01".into()).starts_with("938db8c9f82c8cb5"));
+}
+
+#[test]
 fn a_secret_can_neither_be_renamed_into_the_open_nor_hidden_in_a_transaction() {
     let probe = Operation::Check { path: path("priv/a"), expect: Expect::Digest([0; 32]) };
     for operation in [rename("priv/a", "notes/b"), rename("notes/b", "priv/a"), probe] {

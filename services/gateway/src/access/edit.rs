@@ -38,6 +38,7 @@ pub(crate) struct Edit {
     /// `domains.cfg` before the edit.
     pub(super) realms: Realms,
     pub(super) domains: Bytes,
+    pub(super) domains_version: u64,
     /// The path of a realm's secret, and its new content; `None` removes it.
     pub(super) realm_secret: Option<(String, Option<String>)>,
     /// Users, tokens and `@groups` that must gain no privilege that the caller lacks.
@@ -130,6 +131,7 @@ pub(crate) async fn edit(
         let versions = files.each_ref().map(|file| file.as_ref().map_or(0, |file| file.version));
         let before = files.map(content);
         let [users, shadow, secrets, tfa, domains] = before.clone();
+        let [.., domains_version] = versions;
         let config = UserConfig::parse(&users);
         let access = AccessControl::of(&config);
         let mut edit = Edit {
@@ -140,6 +142,7 @@ pub(crate) async fn edit(
             tfa,
             realms: Realms::parse(&domains),
             domains,
+            domains_version,
             realm_secret: None,
             affected: Vec::new(),
             logged_out: None,

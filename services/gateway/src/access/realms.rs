@@ -44,8 +44,8 @@ pub(super) fn existing<'a>(realms: &'a Realms, id: &str) -> Result<&'a Realm, Er
     realms.get(id).ok_or_else(|| Error::EntryUnknown { kind: "realm", id: id.to_owned() })
 }
 
-fn digest(domains: &[u8]) -> String {
-    data_encoding::HEXLOWER.encode(&Sha1::digest(domains))
+fn digest(domains: &[u8], version: u64) -> String {
+    data_encoding::HEXLOWER.encode(&Sha1::digest(secrets::digest_input(DOMAINS_CFG, domains, version)))
 }
 
 fn invalid(cause: String) -> Error {
@@ -212,7 +212,7 @@ async fn save(
     }
     edit(logins, Some(actor), &mut |edit| {
         if edit.realms.get(id) != (!is_new).then_some(stored)
-            || !request.digest.is_empty() && request.digest != digest(&edit.domains)
+            || !request.digest.is_empty() && request.digest != digest(&edit.domains, edit.domains_version)
         {
             return Err(conflict());
         }
@@ -233,14 +233,15 @@ pub(super) async fn get(
     actor: &Actor,
     request: api::GetRealmRequest,
 ) -> Result<api::GetRealmResponse, Error> {
-    let domains = content(logins.node.store.get(DOMAINS_CFG).await?);
+    let file = logins.node.store.get(DOMAINS_CFG).await?;
+    let (version, domains) = (file.as_ref().map_or(0, |file| file.version), content(file));
     let realms = Realms::parse(&secrets::masked(DOMAINS_CFG, &domains));
     let realm = existing(&realms, &request.id)?;
     let mut response = api::GetRealmResponse { realm: Some(realms.wire(realm)), ..Default::default() };
     if actor.has_any(&realm_path(&request.id), &[RealmAllocate, SysAudit]) {
         response.settings.extend(realm.settings.clone());
         response.settings.retain(|key, _| realm.kind.has(key) && key != realm.kind.secret_key());
-        response.digest = digest(&domains);
+        response.digest = digest(&domains, version);
     }
     Ok(response)
 }

@@ -10,6 +10,7 @@ use quorate_formats::{
 };
 use quorate_proto::{
     config::v1::{self as config, change::Kind},
+    gateway::v1 as gateway,
     guest::v1 as guest,
     ha::v1 as ha,
     migration::v1 as migration,
@@ -201,6 +202,18 @@ pub(super) fn ha_command(response: &mut ha::CommandResponse, viewer: &Viewer) ->
         unplaced.guest.as_ref().is_some_and(|guest| viewer.guest(guest.vmid))
             && viewer.named_guests(&unplaced.reason)
     });
+    true
+}
+
+/// The difference between two checksums of the config store would confirm a guess of a secret that was written in between.
+pub(super) fn node_facts(response: &mut gateway::ExamineNodeResponse, _: &Viewer) -> bool {
+    response.facts.iter_mut().for_each(|facts| facts.tree_checksum.clear());
+    true
+}
+
+/// See [`node_facts`].
+pub(super) fn cluster_facts(response: &mut gateway::ExamineClusterResponse, _: &Viewer) -> bool {
+    response.nodes.iter_mut().for_each(|facts| facts.tree_checksum.clear());
     true
 }
 

@@ -52,6 +52,7 @@ fn service<const N: usize>(name: &'static str, methods: [Methods; N]) -> (&'stat
 }
 
 const NONE: &str = "no privilege";
+const NO_CHECKSUM: &str = "everything but the checksum of the config store";
 const READ: &str = "[read access](security.md#files) to the path";
 
 /// The gateway's own services. Those for access control check privileges themselves, against the version of `user.cfg` that
@@ -200,7 +201,9 @@ fn membership() -> Services {
         service(
             "quorate.gateway.v1.DiagnosticsService",
             [
-                each("ExamineNode ExamineCluster ListFindings", audit),
+                each("ExamineNode", || audit().with_filter(NO_CHECKSUM, filters::node_facts)),
+                each("ExamineCluster", || audit().with_filter(NO_CHECKSUM, filters::cluster_facts)),
+                each("ListFindings", audit),
                 each("MuteFinding UnmuteFinding", || cluster(Manage, &[SysModify])),
             ],
         ),

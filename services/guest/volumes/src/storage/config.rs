@@ -26,11 +26,17 @@ const NAMED_MAX: usize = 20;
 /// Paths of secrets, each with its content or `None` if it is absent.
 type Secrets = Vec<(String, Option<Bytes>)>;
 
+const ABSENT: File = File { content: Bytes::new(), version: 0 };
+
+fn digest_of(file: &File) -> String {
+    digest(&quorate_formats::credentials::secrets::digest_input(STORAGE_CFG, &file.content, file.version))
+}
+
 impl Storages {
     /// The definitions of all storages.
     pub async fn storage_definitions(&self) -> Result<GetStorageConfigResponse, Error> {
-        let content = self.node.store.get(STORAGE_CFG).await?.map(|file| file.content).unwrap_or_default();
-        let config = StorageConfig::parse(&content)?;
+        let file = self.node.store.get(STORAGE_CFG).await?.unwrap_or(ABSENT);
+        let config = StorageConfig::parse(&file.content)?;
         let storages = config.all().iter().map(|storage| {
             let entries = storage.settings.clone().into_iter().map(|(key, value)| ConfigEntry { key, value });
             StorageDefinition {
@@ -39,7 +45,7 @@ impl Storages {
                 entries: entries.collect(),
             }
         });
-        Ok(GetStorageConfigResponse { storages: storages.collect(), digest: digest(&content) })
+        Ok(GetStorageConfigResponse { storages: storages.collect(), digest: digest_of(&file) })
     }
 
     /// Defines a storage, and takes that back unless this node can activate it. Returns the warnings.
@@ -143,9 +149,8 @@ impl Storages {
         restored: Option<Secrets>,
     ) -> Result<(Vec<String>, Secrets), Error> {
         for _ in 0..ATTEMPTS {
-            let absent = File { content: Bytes::new(), version: 0 };
-            let file = self.node.store.get_linearizable(STORAGE_CFG).await?.unwrap_or(absent);
-            if !expected_digest.is_empty() && expected_digest != digest(&file.content) {
+            let file = self.node.store.get_linearizable(STORAGE_CFG).await?.unwrap_or(ABSENT);
+            if !expected_digest.is_empty() && expected_digest != digest_of(&file) {
                 break;
             }
             let edited = edit::edit(&file.content, name, change).map_err(|error| rejected(name, error))?;
