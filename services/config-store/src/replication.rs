@@ -104,7 +104,8 @@ async fn connect(root: Root, node: NodeId, published: Option<String>) -> Result<
     });
     let (identity, link) = files.await.map_err(|error| error.to_string())?;
     let identity = identity.map_err(|error| chain(&error))?;
-    peer::connect_to_member(&identity, published, link.as_deref(), CONNECT_TIMEOUT).await
+    // A learner's replica is too old to have the peer's present certificate.
+    peer::connect_to_member(&identity, published, link.as_deref(), None, CONNECT_TIMEOUT).await
 }
 
 fn link_address(root: &Root, node: NodeId) -> Option<String> {

@@ -13,10 +13,7 @@ use corosync_conf::ClusterConf;
 use parking_lot::{Mutex, MutexGuard};
 use quorate_client::{ConfigStore, File};
 use quorate_daemon::Root;
-use quorate_pki::{
-    ca::{self, CertificateFacts},
-    nodes, paths,
-};
+use quorate_pki::{ca::CertificateFacts, nodes, paths, tls};
 use quorate_types::NodeName;
 
 use super::busy_callers::BusyCallers;
@@ -94,18 +91,10 @@ impl Members {
         if !known {
             return Err(Error::NodeRemoved { node: name, config_version });
         }
-        if inputs.published.as_deref().is_some_and(|published| is_superseded(certificate, &facts, published))
-        {
+        if inputs.published.as_deref().is_some_and(|published| tls::is_superseded(certificate, published)) {
             return Err(Error::CertificateSuperseded { node: name, config_version });
         }
         self.verified.lock().insert(name.clone(), inputs);
         Ok(name)
     }
-}
-
-/// Whether the published certificate is for another key.
-fn is_superseded(certificate: &[u8], facts: &CertificateFacts, published: &str) -> bool {
-    let Ok(published) = ca::certificates(published) else { return false };
-    published[0].as_ref() != certificate
-        && !CertificateFacts::from_der(&published[0]).is_ok_and(|published| published.has_same_key(facts))
 }

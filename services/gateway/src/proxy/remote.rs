@@ -188,8 +188,15 @@ impl Peers {
             .ok_or_else(|| Error::NodeUnknown(node.clone()))?;
         let published = nodes::gateway_address(&self.node.store, node.as_str()).await;
         let link = listed.addresses.values().next().map(String::as_str);
-        let connected =
-            peer::connect_to_member(&self.node.identity.current(), published, link, CONNECT_TIMEOUT).await;
+        let certificate = nodes::certificate(&self.node.store, node.as_str()).await;
+        let connected = peer::connect_to_member(
+            &self.node.identity.current(),
+            published,
+            link,
+            certificate,
+            CONNECT_TIMEOUT,
+        )
+        .await;
         connected.map_err(|cause| unreachable(node, &cause))
     }
 }

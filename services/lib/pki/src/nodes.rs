@@ -24,3 +24,8 @@ pub async fn gateway_address(store: &ConfigStore, node: &str) -> Option<String> 
     let file = store.get(&paths::gateway(node)).await.ok()??;
     Some(file.text().trim().to_owned()).filter(|address| !address.is_empty())
 }
+
+/// The certificate that a node has published, in PEM; `None` also while configd is down.
+pub async fn certificate(store: &ConfigStore, node: &str) -> Option<String> {
+    Some(store.get(&paths::certificate(node)).await.ok()??.text())
+}

@@ -123,6 +123,7 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const STREAM_WINDOW: u32 = 256 * 1024;
 
 /// Connects to a member as a member: at the gateway address that it has `published`, or else at its first `link` address.
+/// It must have the key of its published `certificate`, if that is known.
 ///
 /// # Errors
 /// The cause, as text.
@@ -130,11 +131,12 @@ pub async fn connect_to_member(
     identity: &Identity,
     published: Option<String>,
     link: Option<&str>,
+    certificate: Option<String>,
     limit: Duration,
 ) -> Result<DaemonChannel, String> {
     let address = member_address(published, link).ok_or("it has no address in corosync.conf")?;
     let ca = identity.ca_fingerprint().ok_or("this node has no certificate of the cluster")?;
-    let config = tls::client_config(ca, Some(identity)).map_err(|error| chain(&error))?;
+    let config = tls::member_config(ca, Some(identity), certificate).map_err(|error| chain(&error))?;
     connect(&address, config, limit).await.map_err(|error| chain(&error))
 }
 

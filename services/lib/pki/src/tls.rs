@@ -91,8 +91,21 @@ pub fn client_config(
     trusted: Fingerprint,
     identity: Option<&Identity>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
+    member_config(trusted, identity, None)
+}
+
+/// Like [`client_config`], but the server must also have the key of its `published` certificate. A former member still has the
+/// CA's key, so the CA's signature alone does not identify a member.
+///
+/// # Errors
+/// [`TlsError`] if rustls rejects the identity.
+pub fn member_config(
+    trusted: Fingerprint,
+    identity: Option<&Identity>,
+    published: Option<String>,
+) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = Arc::new(provider());
-    let verifier = Arc::new(Pinned { trusted, provider: provider.clone() });
+    let verifier = Arc::new(Pinned { trusted, published, provider: provider.clone() });
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(TlsError::Identity)?
@@ -143,6 +156,14 @@ pub fn is_issued_by(certificate: &CertificateDer<'_>, ca: &CertificateDer<'_>) -
     verify().is_some()
 }
 
+/// Whether the `published` certificate, in PEM, is for another key than this one.
+#[must_use]
+pub fn is_superseded(certificate: &[u8], published: &str) -> bool {
+    let Ok(published) = crate::ca::certificates(published) else { return false };
+    let facts = (CertificateFacts::from_der(certificate), CertificateFacts::from_der(&published[0]));
+    !matches!(facts, (Ok(presented), Ok(published)) if published.has_same_key(&presented))
+}
+
 fn private_key(identity: &Identity) -> PrivateKeyDer<'static> {
     PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(identity.key.to_der()))
 }
@@ -157,6 +178,7 @@ fn only_root(ca: &CertificateDer<'static>) -> Result<RootCertStore, TlsError> {
 #[derive(Debug)]
 struct Pinned {
     trusted: Fingerprint,
+    published: Option<String>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -187,6 +209,11 @@ impl ServerCertVerifier for Pinned {
             now,
             self.provider.signature_verification_algorithms.all,
         )?;
+        if self.published.as_deref().is_some_and(|published| is_superseded(end_entity, published)) {
+            return Err(rustls::Error::General(
+                "its key is not that of the node's published certificate".into(),
+            ));
+        }
         Ok(ServerCertVerified::assertion())
     }
 
@@ -290,6 +317,18 @@ mod tests {
         let (server, other) = (member(&ca).store.current(), member(&ca).store.current());
         let client = client_config(server.ca_fingerprint().unwrap(), Some(&other)).unwrap();
         assert!(handshake(server_config(&server).unwrap(), client).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_holder_of_the_cas_key_cannot_pose_as_a_member() {
+        let ca = ca();
+        let (real, forged) = (member(&ca).store.current(), member(&ca).store.current());
+        let request = real.key.request(&subject().name).unwrap();
+        let renewed = ca.sign(&request, &subject(), SystemTime::now()).unwrap();
+        let client = member_config(real.ca_fingerprint().unwrap(), None, Some(renewed)).unwrap();
+        handshake(server_config(&real).unwrap(), client.clone()).await.unwrap();
+        let error = handshake(server_config(&forged).unwrap(), client).await.unwrap_err();
+        assert!(error.to_string().contains("published certificate"), "{error}");
     }
 
     #[tokio::test]
