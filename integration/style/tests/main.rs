@@ -6,5 +6,6 @@ mod licences;
 mod node_tests;
 mod page;
 mod reasons;
+mod state_files;
 mod style;
 mod type_files;

@@ -2,58 +2,29 @@
 //!
 //! The distinction only ranks two histories after a fork (`fork.rs`). Anything unknown counts as a user's change.
 
-use quorate_formats::migration;
+use quorate_formats::{
+    migration,
+    paths::{CERTIFICATE_RENEWAL, HA_MANAGER_STATUS, LEASES, MIGRATIONS, REPLICATION_CFG, is_below},
+    state_files::{self, Author},
+};
 
 use crate::{
     entry::Kind,
     guest::GuestConfig,
     log::{Change, ChangeKind},
-    tree::{LOCK_DIRECTORY, Step},
+    tree::Step,
 };
 
-const HA_MANAGER_STATUS: &str = "ha/manager_status";
-const LEASES: &str = "priv/lease";
-/// Written together with a custom certificate that was renewed unattended.
-const CERTIFICATE_RENEWAL: &str = "priv/quorate/certificate-renewal";
-/// Files and directories that hold only the daemons' state.
-const AUTOMATIC: [&str; 15] = [
-    CERTIFICATE_RENEWAL,
-    LOCK_DIRECTORY,
-    LEASES,
-    HA_MANAGER_STATUS,
-    "floating-acme-order.json",
-    "ha/crm_commands",
-    "ha/maintenance.json",
-    "migrations",
-    "priv/quorate/conflicts",
-    "priv/quorate/jobs",
-    quorate_formats::paths::OPERATIONS,
-    "priv/quorate/overrides.log",
-    quorate_formats::paths::REPLICATION,
-    "priv/quorate/sessions",
-    "priv/quorate/update.json",
-];
-/// The same below `nodes/NODE`.
-const AUTOMATIC_PER_NODE: [&str; 4] = ["acme-order.json", "lrm_status", "gateway", "pve-ssl.pem"];
-
 /// Whether a path holds only state that the daemons write on their own, such as leases and HA status.
-#[must_use]
-pub fn is_automatic(path: &str) -> bool {
-    match path.strip_prefix("nodes/").and_then(|rest| rest.split_once('/')) {
-        Some((_, file)) => AUTOMATIC_PER_NODE.contains(&file),
-        None => AUTOMATIC.iter().any(|base| is_within(path, base)),
-    }
-}
-
-fn is_within(path: &str, base: &str) -> bool {
-    path.strip_prefix(base).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+pub(crate) fn is_automatic(path: &str) -> bool {
+    state_files::find(path).is_some_and(|file| file.author == Author::Daemon)
 }
 
 /// Whether a transaction contains a user's change. `steps` has the contents, one step per change; it is empty for a
 /// transaction that is known only from the log.
 pub(crate) fn is_user_change(changes: &[&Change], steps: &[Step]) -> bool {
     let writes =
-        |base| changes.iter().any(|it| it.kind != ChangeKind::Deleted && is_within(it.path.as_str(), base));
+        |base| changes.iter().any(|it| it.kind != ChangeKind::Deleted && is_below(it.path.as_str(), base));
     // A restore may write the marker too, so it covers only the files of a renewal.
     let is_renewed = |path: &str| {
         let is_custom = [".pem", ".key"]
@@ -79,7 +50,7 @@ pub(crate) fn is_user_change(changes: &[&Change], steps: &[Step]) -> bool {
                 !(writes(HA_MANAGER_STATUS) || writes(LEASES) || step.is_some_and(changes_only_the_lock))
             }
             // The nodes of a replication job follow its guest.
-            ChangeKind::Written if change.path.as_str() == quorate_formats::paths::REPLICATION_CFG => {
+            ChangeKind::Written if change.path.as_str() == REPLICATION_CFG => {
                 !step.is_some_and(|step| changes_only(step, ["\tsource ", "\ttarget "]))
             }
             _ => !is_renewed(change.path.as_str()),
@@ -92,7 +63,7 @@ fn migrates_without_volumes(changes: &[&Change], steps: &[Step]) -> bool {
     changes
         .iter()
         .zip(steps)
-        .filter(|(change, _)| is_within(change.path.as_str(), "migrations"))
+        .filter(|(change, _)| is_below(change.path.as_str(), MIGRATIONS))
         .filter_map(|(_, step)| migration::Record::parse(step.after.as_ref()?.content()).ok())
         .any(|record| record.volumes.is_empty() && record.free_volumes.is_empty())
 }

@@ -116,7 +116,6 @@ mod transfer;
 mod tree;
 mod wire;
 
-pub use authorship::is_automatic;
 pub use batch::{Batch, BatchId, META_FORMAT, META_KEY, Meta, Space, Write, content_key};
 pub use checksum::Checksum;
 pub use conflict::{

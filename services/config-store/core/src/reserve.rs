@@ -34,7 +34,7 @@ fn is_essential(operation: &Operation, tree: &Tree) -> bool {
     let all = operation.each();
     let starts_or_moves = all.iter().any(|one| {
         let is_in = |directory| one.path().is_child_of(directory);
-        matches!(one, Operation::Put { .. }) && (is_in(paths::LEASES) || is_in("migrations"))
+        matches!(one, Operation::Put { .. }) && (is_in(paths::LEASES) || is_in(paths::MIGRATIONS))
     });
     let mut has_essential = false;
     for one in all {

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`syntax`] | section config, property string, key-value file, colon records |
 //! | [`paths`] | paths in `/etc/pve` |
+//! | [`state_files`] | the table of the files that hold the daemons' own state |
 //! | [`guest`] | `qemu-server/VMID.conf`, `lxc/VMID.conf`, guest leases |
 //! | [`storage`] | `storage.cfg` |
 //! | [`content`] | the names of ISO images, templates, snippets and archives on a storage |
@@ -50,6 +51,7 @@ pub mod replication;
 pub mod resolv_conf;
 pub mod settings;
 pub mod ssh_keys;
+pub mod state_files;
 pub mod storage;
 pub mod syntax;
 pub mod users;

@@ -30,6 +30,15 @@ pub const HA_GROUPS: &str = "ha/groups.cfg";
 pub const HA_RULES: &str = "ha/rules.cfg";
 /// The HA manager's state.
 pub const HA_MANAGER_STATUS: &str = "ha/manager_status";
+/// The directory of the cluster-wide locks.
+pub const LOCKS: &str = "priv/lock";
+/// The directory of the migration records.
+pub const MIGRATIONS: &str = "migrations";
+/// Written together with a custom certificate that was renewed unattended.
+pub const CERTIFICATE_RENEWAL: &str = "priv/quorate/certificate-renewal";
+/// The directory with one empty file per restored or dismissed conflict copy. It is replicated, so one command settles the copies
+/// of all nodes that lost the same changes.
+pub const RESOLVED_CONFLICTS: &str = "priv/quorate/conflicts";
 /// The directory of the guest leases.
 pub const LEASES: &str = "priv/lease";
 /// The directory of the records of guest operations.
@@ -38,6 +47,12 @@ pub const OPERATIONS: &str = "priv/quorate/operations";
 pub const REPLICATION: &str = "priv/quorate/replication";
 /// Rewritten whenever `pvesm free` begins to delete a volume. Only its version is read.
 pub const DELETIONS: &str = "priv/quorate/operations/deletions";
+
+/// Whether a path is `base` or below it.
+#[must_use]
+pub fn is_below(path: &str, base: &str) -> bool {
+    path.strip_prefix(base).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
 
 /// The directory of a node's VM or container configs.
 #[must_use]

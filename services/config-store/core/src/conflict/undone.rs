@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_formats::guest::config::without_lock;
+use quorate_formats::{guest::config::without_lock, paths::RESOLVED_CONFLICTS};
 
 use super::ConflictItem;
 use crate::{
@@ -15,10 +15,6 @@ use crate::{
     sha256::sha256,
     tree::Tree,
 };
-
-/// The directory with one empty file per restored or dismissed copy. It is replicated, so one command settles the copies of
-/// all nodes that lost the same changes.
-const RESOLVED: &str = "priv/quorate/conflicts";
 
 /// The target of a change. A guest keeps its identity when its config moves.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -163,7 +159,7 @@ impl UndoneChanges {
     }
 
     pub(super) fn marker(&self) -> ConfigPath {
-        format!("{RESOLVED}/{}", self.id()).parse().expect("hex digits are a valid name")
+        format!("{RESOLVED_CONFLICTS}/{}", self.id()).parse().expect("hex digits are a valid name")
     }
 
     /// The number of files and guests whose possibly acknowledged changes were undone.

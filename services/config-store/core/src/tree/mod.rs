@@ -42,7 +42,7 @@ pub const EMPTY_VERSION: u64 = 1;
 // The largest permitted file must fit into one transaction.
 const _: () = assert!(FILE_CEILING == crate::transaction::TRANSACTION_BYTES_MAX);
 /// The directory whose subdirectories are locks.
-pub const LOCK_DIRECTORY: &str = "priv/lock";
+pub const LOCK_DIRECTORY: &str = quorate_formats::paths::LOCKS;
 /// Path of the cluster configuration in the tree.
 pub const COROSYNC_CONF: &str = "corosync.conf";
 

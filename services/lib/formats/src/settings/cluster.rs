@@ -320,7 +320,7 @@ const fn data(paths: &'static str, note: &'static str) -> DataFile {
     DataFile { paths, note }
 }
 
-/// The files that are read and have no table of keys.
+/// The files that are read and have no table of keys, apart from the [state files](crate::state_files).
 pub static DATA: &[DataFile] = &[
     data("priv/shadow.cfg", "password hashes; an invalid or repeated line draws a warning"),
     data("priv/acme/ACCOUNT priv/acme/plugins.cfg", "ACME accounts and plugins; an order validates them"),
@@ -328,41 +328,19 @@ pub static DATA: &[DataFile] = &[
     data("mapping/directory.cfg", "the directories for virtiofsN; a start validates its entry"),
     data("priv/token.cfg", "secrets of API tokens, or their hashes"),
     data("priv/authorized_keys priv/known_hosts", "SSH keys; their options are kept for sshd and ssh"),
-    data(
-        "pve-root-ca.pem priv/pve-root-ca.key nodes/NODE/pve-ssl.pem",
-        "the cluster CA and node certificates",
-    ),
+    data("pve-root-ca.pem priv/pve-root-ca.key", "the cluster CA"),
     data("nodes/NODE/pveproxy-ssl.pem nodes/NODE/pveproxy-ssl.key", "a node's custom certificate"),
     data("floating-ssl.pem priv/floating-ssl.key", "the custom certificate of the floating address"),
     data(
         "priv/corosync.key priv/qdevice.pem priv/qdevice.key",
         "the next ring key; the QDevice's credentials",
     ),
-    data("nodes/NODE/gateway nodes/NODE/joining priv/removed", "state of the cluster's members"),
-    data(
-        "priv/quorate/sessions priv/quorate/tokens priv/quorate/overrides.log",
-        "logins, join tokens, vote overrides",
-    ),
     data(
         "priv/ceph.client.admin.keyring",
         "copied for a new rbd storage without monhost, username and keyring",
     ),
-    data("priv/quorate/conflicts", "which conflict copies were restored or dismissed"),
-    data("priv/quorate/jobs", "state of the backup jobs"),
-    data("priv/quorate/jobs/created", "when each VMID was last given to a new guest"),
-    data("priv/quorate/operations", "unfinished guest operations"),
-    data("priv/quorate/replication", "state of the replication jobs"),
-    data("priv/quorate/update.json", "state of the rolling update"),
-    data("ha/manager_status ha/crm_commands ha/disarm nodes/NODE/lrm_status", "state of HA"),
-    data("ha/maintenance.json", "state of maintenance and rebalancing"),
-    data("mutes.json", "muted findings"),
     data("notifications.cfg priv/notifications.cfg", "notification targets and matchers, and their secrets"),
-    data(
-        "nodes/NODE/acme-order.json floating-acme-order.json priv/quorate/certificate-renewal",
-        "state of certificate renewals",
-    ),
     data("floating-address.json", "the floating address"),
-    data("priv/lease priv/lock migrations/VMID.json migrations/left", "leases, locks and migration records"),
 ];
 
 const fn unread(path: &'static str, support: Support, note: &'static str) -> UnreadFile {

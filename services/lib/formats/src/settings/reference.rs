@@ -150,6 +150,9 @@ pub fn reference_page() -> String {
     for files in DATA {
         let _ = writeln!(page, "| `{}` | {} |", files.paths.replace(' ', "`, `"), files.note);
     }
+    for file in crate::state_files::ALL {
+        let _ = writeln!(page, "| `{}` | {} |", file.path, file.note);
+    }
     page.push_str("\n## Files that are not read\n\n| file | class | note |\n|---|---|---|\n");
     for file in UNREAD {
         let _ = writeln!(page, "| `{}` | {} | {} |", file.path, file.support, file.note);
