@@ -3,6 +3,7 @@
 //! Each node mounts the share from a network namespace and under a host name of its own, so the server sees separate clients.
 
 mod containers;
+mod version3;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
