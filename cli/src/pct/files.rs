@@ -5,9 +5,9 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
-    process::Command,
 };
 
+use quorate_program::Program;
 use quorate_proto::guest::v1::AttachRequest;
 
 use super::attach;
@@ -138,10 +138,11 @@ fn publish(
     let owner = user.clone().unwrap_or_default()
         + &group.as_ref().map(|group| format!(":{group}")).unwrap_or_default();
     if !owner.is_empty() {
-        let output = Command::new("chown").args(["--", &owner]).arg(partial).output()?;
-        if !output.status.success() {
-            return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
-        }
+        Program::new("chown", "coreutils")
+            .args(["--", &owner])
+            .arg(partial)
+            .run_blocking()
+            .map_err(io::Error::other)?;
     }
     fs::set_permissions(partial, Permissions::from_mode(*perms))?;
     fs::rename(partial, destination)

@@ -1,12 +1,10 @@
 //! The kernel's rules, by way of `nft`.
 
-use std::{io, process::Stdio, time::Duration};
-
 use firewall_core::ruleset::{Kernel, Nft, TABLE, Tracking, removal};
-use tokio::{io::AsyncWriteExt as _, process::Command};
+use quorate_program::{Error, Program};
 
-/// How long nft may take: ten thousand rules are a second.
-const LIMIT: Duration = Duration::from_secs(30);
+/// The most output of nft, in MiB. It lists every element of large sets.
+const OUTPUT_MIB: u64 = 256;
 
 /// Characters that are quoted of each line of an error.
 const QUOTE_MAX: usize = 200;
@@ -15,11 +13,11 @@ const QUOTE_MAX: usize = 200;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NftError {
     /// The program cannot be run.
-    #[error("cannot run nft; install the package nftables")]
-    Run(#[source] io::Error),
-    /// It hangs.
-    #[error("nft timed out after {} s; the previous rules stay active", LIMIT.as_secs())]
-    Timeout,
+    #[error(transparent)]
+    Run(Error),
+    /// It has exceeded a limit.
+    #[error("{0}; the previous rules stay active")]
+    Unfinished(Error),
     /// The rules were refused, all together.
     #[error("nft rejected the rules; the previous rules stay active: {0}")]
     Rejected(String),
@@ -27,24 +25,17 @@ pub(crate) enum NftError {
 
 /// Runs nft with a text on its standard input, and returns its standard output.
 async fn run(arguments: &[&str], input: &str) -> Result<String, NftError> {
-    let mut command = Command::new("nft");
-    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.kill_on_drop(true).spawn().map_err(NftError::Run)?;
-    let mut stdin = child.stdin.take().expect("standard input is a pipe");
-    let write = async move {
-        // A program that ends without reading it says why on standard error.
-        let _ = stdin.write_all(input.as_bytes()).await;
-    };
-    let work = async { tokio::join!(write, child.wait_with_output()).1 };
-    let output = tokio::time::timeout(LIMIT, work).await.map_err(|_| NftError::Timeout)?;
-    let output = output.map_err(NftError::Run)?;
+    let nft = Program::new("nft", "nftables").args(arguments).input(input).output_mib(OUTPUT_MIB);
+    let output = nft.output().await.map_err(|error| match error {
+        Error::Missing(..) | Error::Io(..) => NftError::Run(error),
+        _ => NftError::Unfinished(error),
+    })?;
     if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        return Ok(output.stdout);
     }
-    let said = String::from_utf8_lossy(&output.stderr);
     // The error, and the rule that it is about, which may hold a long list.
     let first: Vec<String> =
-        said.lines().take(2).map(|line| line.trim().chars().take(QUOTE_MAX).collect()).collect();
+        output.stderr.lines().take(2).map(|line| line.trim().chars().take(QUOTE_MAX).collect()).collect();
     Err(NftError::Rejected(first.join(" ")))
 }
 

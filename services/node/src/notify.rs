@@ -5,15 +5,14 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    process::Stdio,
     time::Duration,
 };
 
 use quorate_daemon::Root;
+use quorate_program::Program;
 use tokio::{
     net::UnixDatagram,
-    process::Command,
-    time::{Instant, timeout, timeout_at},
+    time::{Instant, timeout_at},
 };
 
 /// How long to wait for `systemctl`. A slower systemd is busy, but reachable.
@@ -50,10 +49,8 @@ pub(crate) async fn is_systemd_unreachable() -> bool {
     if !Path::new("/run/systemd/system").exists() {
         return false;
     }
-    let mut command = Command::new("systemctl");
-    command.arg("list-jobs").env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true);
-    let result = timeout(QUERY_TIMEOUT, command.output()).await;
-    result.is_ok_and(|output| !output.is_ok_and(|output| output.status.success()))
+    let result = Program::new("systemctl", "systemd").arg("list-jobs").deadline(QUERY_TIMEOUT).run().await;
+    !matches!(result, Ok(_) | Err(quorate_program::Error::TimedOut(..)))
 }
 
 /// The next request for time. Other notifications are discarded.
@@ -93,6 +90,8 @@ pub(crate) async fn stop_timeout(
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::timeout;
+
     use super::*;
 
     /// A socket that has received `messages`.

@@ -236,7 +236,7 @@ async fn uploads_and_downloads_are_verified_and_leave_no_partial_file() {
     for (source, reason, cause) in [
         ("absent.iso", "TRANSFER_FAILED", "404"),
         ("choice.iso", "TRANSFER_FAILED", "status 300"),
-        ("short.iso", "TRANSFER_FAILED", "curl: (18)"),
+        ("short.iso", "TRANSFER_FAILED", "end of file before message length reached"),
         ("local.iso", "TRANSFER_FAILED", "\"file\""),
         ("data.iso --compression gz", "TRANSFER_FAILED", "gzip cannot decompress"),
         (format!("data.iso {wrong}").as_str(), "CHECKSUM_MISMATCH", "md5"),

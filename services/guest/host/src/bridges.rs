@@ -2,9 +2,8 @@
 
 use guest_core::tap::{Command, LIST_LINKS, Links};
 use quorate_formats::syntax::property::Properties;
+use quorate_program::Program;
 use tokio::sync::Mutex;
-
-use crate::program;
 
 /// The package of `ip`, `bridge` and `tc`.
 pub const PACKAGE: &str = "iproute2";
@@ -14,8 +13,8 @@ static CHANGING: Mutex<()> = Mutex::const_new(());
 
 /// The host's links.
 pub async fn links() -> Result<Links, String> {
-    let json = program::run("ip", &LIST_LINKS, PACKAGE).await?;
-    Links::parse(&json).ok_or_else(|| "'ip -json address' printed invalid JSON".to_owned())
+    let json = Program::new("ip", PACKAGE).args(LIST_LINKS).run().await?;
+    Links::parse(json.as_bytes()).ok_or_else(|| "'ip -json address' printed invalid JSON".to_owned())
 }
 
 /// Runs the commands that `plan` derives from the present links.
@@ -43,15 +42,16 @@ pub async fn prepare_port(port: &str, bridge: &str, options: &Properties) -> Res
 async fn run_all(commands: Vec<Command>) -> Result<(), String> {
     let mut created: Vec<String> = Vec::new();
     for command in commands {
-        if let Err(reason) = program::run(&command[0], &command[1..], PACKAGE).await {
+        if let Err(reason) = Program::new(&command[0], PACKAGE).args(&command[1..]).run().await {
             for name in created.iter().rev() {
-                let _ = program::run("ip", &["link", "delete", "dev", name.as_str()], PACKAGE).await;
+                let _ =
+                    Program::new("ip", PACKAGE).args(["link", "delete", "dev", name.as_str()]).run().await;
             }
             let hint = match command[0].as_str() {
                 "tc" => "; 'rate' needs the kernel modules sch_htb, cls_u32 and act_police",
                 _ => "",
             };
-            return Err(format!("{} ({}){hint}", reason.replace('\n', " "), command.join(" ")));
+            return Err(format!("{reason} ({}){hint}", command.join(" ")));
         }
         if command.starts_with(&["ip", "link", "add"].map(str::to_owned)) {
             created.extend(command.into_iter().skip_while(|word| word != "name").nth(1));

@@ -7,7 +7,7 @@
 //! | [`guard`] | its HA guard |
 //! | [`bridges`] | its ports on bridges |
 //! | [`console`] | the limits on its consoles |
-//! | [`program`] | the host's programs |
+//! | [`program`] | the versions of the host's programs |
 
 pub mod bridges;
 pub mod console;

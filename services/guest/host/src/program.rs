@@ -1,15 +1,8 @@
-//! The host's programs: running them, and their versions.
+//! The versions of the host's programs.
 
-use std::{
-    env, fs,
-    os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::Duration,
-};
+use std::{env, fs, os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
 
-use quorate_formats::guest::start_timeout;
-use tokio::{process::Command, sync::Mutex};
+use tokio::sync::Mutex;
 
 /// How long a program may take to print its version. A loaded host needs seconds, and one that fails counts as missing.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,41 +35,17 @@ impl Program {
         let identity = (file.ino(), file.ctime(), file.ctime_nsec());
         let mut cached = self.cached.lock().await;
         if cached.as_ref().is_none_or(|(known, _)| *known != identity) {
-            let mut command = Command::new(path);
-            command.arg("--version").stdin(Stdio::null()).kill_on_drop(true);
-            let output = tokio::time::timeout(TIMEOUT, command.output()).await.ok()?.ok()?;
-            *cached = Some((identity, (self.parse)(&String::from_utf8_lossy(&output.stdout))?));
+            let run = quorate_program::Program::new(path, self.name).arg("--version").deadline(TIMEOUT);
+            *cached = Some((identity, (self.parse)(&run.output().await.ok()?.stdout)?));
         }
         cached.as_ref().map(|(_, version)| version.clone())
     }
 }
 
-/// Whether a program is on the `PATH`.
-pub fn is_installed(program: impl AsRef<Path>) -> bool {
-    std::env::var_os("PATH")
-        .is_none_or(|path| std::env::split_paths(&path).any(|directory| directory.join(&program).exists()))
-}
-
-/// Runs a program of the host to its end, and returns its standard output, or why it failed.
-pub async fn run(
-    program: &str,
-    arguments: &[impl AsRef<std::ffi::OsStr>],
-    package: &str,
-) -> Result<Vec<u8>, String> {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-    match tokio::time::timeout(start_timeout::MIN, command.output()).await {
-        Ok(Ok(output)) if output.status.success() => Ok(output.stdout),
-        Ok(Ok(output)) => {
-            Err(format!("{program} failed: {}", String::from_utf8_lossy(&output.stderr).trim()))
-        }
-        Ok(Err(error)) => Err(format!("cannot run {program}: {error}; is the package {package} installed?")),
-        Err(_) => Err(format!("{program} timed out after {} s", start_timeout::MIN.as_secs())),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use tokio::process::Command;
+
     use super::*;
 
     #[tokio::test]

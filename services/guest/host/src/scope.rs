@@ -16,13 +16,12 @@ use std::{
 use guestd_volumes::Node;
 use quorate_client::Priority;
 use quorate_formats::guest::VmConfig;
+use quorate_program::{Program, is_installed};
 use quorate_types::{GuestKind, Vmid};
 use tokio::{
     io::AsyncReadExt as _,
     process::{Child, Command},
 };
-
-use crate::program;
 
 /// The mount point of the cgroup hierarchies.
 pub const CGROUP_ROOT: &str = "/sys/fs/cgroup";
@@ -125,9 +124,11 @@ impl Scope {
     pub async fn set(&self, share: CpuShare) -> Result<(), String> {
         self.check(share)?;
         let [weight, quota] = share.properties();
-        program::run("systemctl", &["set-property", "--runtime", &self.unit, &weight, &quota], "systemd")
-            .await
-            .map(drop)
+        Program::new("systemctl", "systemd")
+            .args(["set-property", "--runtime", &self.unit, &weight, &quota])
+            .run()
+            .await?;
+        Ok(())
     }
 }
 
@@ -205,7 +206,7 @@ impl NewScope {
     /// A command that runs in a VM's scope.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         // A missing program is to fail in `spawn`, where the caller names its package.
-        let Some((scope, _)) = self.0.as_ref().filter(|_| program::is_installed(program.as_ref())) else {
+        let Some((scope, _)) = self.0.as_ref().filter(|_| is_installed(program.as_ref())) else {
             return Command::new(program);
         };
         let mut command = Command::new("sh");

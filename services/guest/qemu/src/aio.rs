@@ -7,11 +7,11 @@
 use std::{fs, path::Path};
 
 use guest_core::command_line::{self, Aio};
-use guestd_host::program;
 use guestd_volumes::{Error as VolumeError, Volumes, supports_direct_io};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, statfs};
 use quorate_formats::guest::{VolumeId, volume::Access};
 use quorate_open_images::FileSystem;
+use quorate_program::Program;
 use quorate_storage::Image;
 use tokio::sync::OnceCell;
 
@@ -24,7 +24,7 @@ pub(crate) async fn has_io_uring() -> bool {
     static WORKS: OnceCell<bool> = OnceCell::const_new();
     let probe = || async {
         let image = "driver=file,filename=/proc/self/exe,locking=off,aio=io_uring";
-        let opened = program::run("qemu-img", &["info", "--image-opts", image], "qemu-utils").await;
+        let opened = Program::new("qemu-img", "qemu-utils").args(["info", "--image-opts", image]).run().await;
         opened.inspect_err(|reason| tracing::info!(%reason, "disks do not use io_uring by default")).is_ok()
     };
     // The switch exists since Linux 6.6, and can change at any time.

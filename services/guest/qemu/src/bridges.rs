@@ -6,14 +6,12 @@ use guest_core::{
     command_line::options_of,
     tap::{Command, Links},
 };
-use guestd_host::{
-    bridges::{self, PACKAGE, links},
-    program,
-};
+use guestd_host::bridges::{self, PACKAGE, links};
 use quorate_formats::guest::{
     VmConfig,
     network::{Nic, tap_name},
 };
+use quorate_program::Program;
 use quorate_types::Vmid;
 
 use crate::error::Error;
@@ -64,7 +62,8 @@ pub async fn set_up(vmid: Vmid, nic: &Nic) -> Result<(), String> {
     if nic.bridge.is_none() {
         return Ok(());
     }
-    program::run("ip", &["link", "set", "dev", &tap_name(vmid, nic.number), "up"], PACKAGE).await.map(drop)
+    Program::new("ip", PACKAGE).args(["link", "set", "dev", &tap_name(vmid, nic.number), "up"]).run().await?;
+    Ok(())
 }
 
 /// Takes a tap device down and off its bridge, which drops its VLANs, and removes its rate limit.
@@ -73,10 +72,10 @@ pub(crate) async fn detach(vmid: Vmid, nic: &Nic) -> Result<(), String> {
         return Ok(());
     }
     let tap = tap_name(vmid, nic.number);
-    program::run("ip", &["link", "set", "dev", &tap, "down", "nomaster"], PACKAGE).await?;
+    Program::new("ip", PACKAGE).args(["link", "set", "dev", &tap, "down", "nomaster"]).run().await?;
     for parent in ["root", "ingress"] {
         // Fails if there is none.
-        let _ = program::run("tc", &["qdisc", "delete", "dev", &tap, parent], PACKAGE).await;
+        let _ = Program::new("tc", PACKAGE).args(["qdisc", "delete", "dev", &tap, parent]).run().await;
     }
     Ok(())
 }

@@ -3,13 +3,12 @@
 use std::{fs, path::Path};
 
 use guest_core::command_line::firmware::{FLASH_DEVICE, Ovmf, SLICE_NODE, VARIABLE_BYTES_4M};
-use guestd_volumes::{Volumes, run_qemu_img};
+use guestd_volumes::{Volumes, convert_raw};
 use quorate_formats::guest::{
     VmConfig, VolumeId, advice::EFI_TYPE_OBSOLETE, keys::KeyError, runtime::RuntimeFiles, state_disk::EFI,
     volume::Format,
 };
 use serde_json::json;
-use tokio::process::Command;
 
 use crate::{error::Error, vm::Vm};
 
@@ -49,10 +48,8 @@ pub(crate) async fn remove_slice(vm: &Vm) -> Result<(), Error> {
 
 /// Writes the template into a new volume of at least its size.
 pub async fn initialize(volumes: &Volumes, ovmf: &Ovmf, volume: &VolumeId) -> Result<(), Error> {
-    let mut command = Command::new("qemu-img");
-    command.args(["convert", "-n", "-f", "raw", "-O", volume.format().name()]).arg(&ovmf.variables);
     let (storage, image) = volumes.open_volume(volume).await?;
-    storage.watch(run_qemu_img(volume, command.args(["-t", "writethrough"]).arg(image.path))).await??;
+    storage.watch(convert_raw(volume, &["-n", "-t", "writethrough"], &ovmf.variables, &image.path)).await??;
     Ok(())
 }
 

@@ -1,10 +1,15 @@
 //! The installed QEMU, and what the kernel offers it.
 
-use std::{fs, path::Path, process::Stdio, time::Duration};
+use std::{
+    fs,
+    io::{self, Write as _},
+    path::Path,
+    time::Duration,
+};
 
 use guestd_host::program::Program;
 use quorate_formats::version::{is_earlier_release, too_old};
-use tokio::{io::AsyncWriteExt as _, process::Command};
+use quorate_program::Output;
 
 use crate::launch::QEMU;
 
@@ -39,30 +44,23 @@ pub async fn qemu_version() -> Option<String> {
     QEMU_PROGRAM.version().await
 }
 
+/// Runs a QEMU without a guest, whose monitor reads `script`. `None` if it does not start or does not finish.
+pub async fn probe(options: &[&str], script: &str, deadline: Duration) -> Option<Output> {
+    // The pipe stays open until QEMU has exited, because it drops the pending commands of a closed monitor.
+    let (input, mut monitor) = io::pipe().ok()?;
+    monitor.write_all(script.as_bytes()).ok()?;
+    let mut qemu = quorate_program::Program::new(QEMU, "qemu-system-x86").deadline(deadline);
+    qemu.command().args("-S -nodefaults -no-user-config -display none -m 16".split(' ')).stdin(input);
+    qemu.args(options).output().await.ok()
+}
+
 /// Why QEMU rejects a value of `-cpu` on this node. `None` if it accepts it, or does not finish; the start then decides.
 pub async fn probe_cpu(cpu: &str) -> Option<String> {
-    let mut command = Command::new(QEMU);
-    command.args([
-        "-S",
-        "-nodefaults",
-        "-no-user-config",
-        "-display",
-        "none",
-        "-m",
-        "16",
-        "-monitor",
-        "stdio",
-    ]);
-    command.args(["-accel", if kvm_flag().is_some() { "kvm" } else { "tcg" }, "-cpu", cpu]);
-    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().ok()?;
-    let mut monitor = child.stdin.take()?;
-    // Fails if QEMU has exited already.
-    let _ = monitor.write_all(b"quit\n").await;
-    let output = tokio::time::timeout(PROBE_TIMEOUT, child.wait_with_output()).await.ok()?.ok()?;
-    let text = String::from_utf8_lossy(&output.stderr);
+    let accelerator = if kvm_flag().is_some() { "kvm" } else { "tcg" };
+    let output =
+        probe(&["-monitor", "stdio", "-accel", accelerator, "-cpu", cpu], "quit\n", PROBE_TIMEOUT).await?;
     let lines: Vec<&str> =
-        text.lines().map(|line| line.trim_start_matches(QEMU).trim_start_matches(": ")).collect();
+        output.stderr.lines().map(|line| line.trim_start_matches(QEMU).trim_start_matches(": ")).collect();
     (!output.status.success()).then(|| lines.join("; "))
 }
 

@@ -6,13 +6,13 @@
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 
 use guest_core::command_line::options_of;
-use guestd_host::program;
 use guestd_volumes::blocking;
 use quorate_formats::guest::{
     VmConfig, keys,
     values::{self, UsbDevice},
 };
 use quorate_formats::settings::{Finding, Support};
+use quorate_program::Program;
 use quorate_types::Vmid;
 
 use crate::error::Error;
@@ -144,7 +144,8 @@ pub(crate) async fn bind(
             continue;
         }
         if !sysfs.join("pci/drivers").join(DRIVER).exists() {
-            program::run("modprobe", &[DRIVER], "kmod").await.map_err(Error::host_lacks(vmid, key))?;
+            let loaded = Program::new("modprobe", "kmod").arg(DRIVER).run().await;
+            loaded.map_err(String::from).map_err(Error::host_lacks(vmid, key))?;
         }
         for address in addresses {
             let bus = sysfs.join("pci");

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use guestd_host::{Error as HostError, process::Process, program, scope::NewScope};
+use guestd_host::{Error as HostError, process::Process, scope::NewScope};
 use guestd_volumes::{
     Volumes, blocking,
     state_file::{STATE_BYTES, copy},
@@ -23,6 +23,7 @@ use quorate_formats::guest::{
     state_disk::{self, TPM},
     volume::Format,
 };
+use quorate_program::Program;
 use quorate_types::Vmid;
 use rustix::process::Signal;
 
@@ -115,7 +116,7 @@ async fn manufacture(state: &State, directory: &Path) -> Result<(), String> {
         vec!["--tpmstate", &uri, "--createek", "--create-ek-cert", "--create-platform-cert", "--lock-nvram"];
     arguments.extend(if state.is_v2 { &["--tpm2", "--ecc"][..] } else { &[] });
     let created = async {
-        program::run("swtpm_setup", &arguments, "swtpm-tools").await?;
+        Program::new("swtpm_setup", "swtpm-tools").args(&arguments).run().await?;
         copy(&scratch.path, &state.path, STATE_BYTES)
             .await
             .map_err(|error| quorate_daemon::telemetry::chain(&error))

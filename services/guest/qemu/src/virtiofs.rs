@@ -3,9 +3,10 @@
 use std::{fs, path::Path, process::Stdio, time::Duration};
 
 use guest_core::shared_directory::{self, MAPPINGS, SharedDirectory};
-use guestd_host::{process::Process, program, scope::NewScope};
+use guestd_host::{process::Process, scope::NewScope};
 use guestd_volumes::{Error as VolumeError, Storages};
 use quorate_formats::guest::VmConfig;
+use quorate_program::is_installed;
 use quorate_types::Vmid;
 
 use crate::{error::Error, launch::START_TIMEOUT};
@@ -15,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn find_program() -> Result<&'static str, String> {
-    let found = ["/usr/libexec/virtiofsd", "virtiofsd"].into_iter().find(|name| program::is_installed(name));
+    let found = ["/usr/libexec/virtiofsd", "virtiofsd"].into_iter().find(|name| is_installed(name));
     found.ok_or_else(|| "virtiofsd is missing; install the package virtiofsd".to_owned())
 }
 

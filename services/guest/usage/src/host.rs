@@ -1,13 +1,13 @@
 //! What this node offers to guests, for the placement engine in had.
 
-use std::{process::Stdio, time::Duration};
+use std::time::Duration;
 
-use guestd_host::program;
 use guestd_qemu::{host, launch::QEMU};
 use quorate_formats::cpu::Cpu;
+use quorate_program::is_installed;
 use quorate_proto::usage::v1::{HostFacts, NodeUsage};
 use serde_json::Value;
-use tokio::{io::AsyncWriteExt as _, process::Command, task::JoinHandle};
+use tokio::task::JoinHandle;
 
 use crate::{counters, node::is_of_guest};
 
@@ -63,8 +63,8 @@ impl Host {
             cpu_flags: self.cpu.flags.clone(),
             unusable_cpu_models: self.unusable_models.clone(),
             kvm: self.has_kvm,
-            qemu: program::is_installed(QEMU),
-            lxc: program::is_installed("lxc-start"),
+            qemu: is_installed(QEMU),
+            lxc: is_installed("lxc-start"),
             booting,
         }
     }
@@ -84,16 +84,9 @@ fn memory(usage: &NodeUsage, configured_mib: Option<u32>) -> (u64, Option<u64>) 
 async fn unusable_models(accelerator: &str) -> Option<Vec<String>> {
     const SCRIPT: &str =
         r#"{"execute":"qmp_capabilities"}{"execute":"query-cpu-definitions"}{"execute":"quit"}"#;
-    let mut command = Command::new(QEMU);
-    command.args(["-S", "-nodefaults", "-no-user-config", "-display", "none", "-m", "16", "-qmp", "stdio"]);
-    command.args(["-accel", accelerator]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut child = command.kill_on_drop(true).spawn().ok()?;
-    // Open until QEMU has exited: it drops the pending commands of a closed monitor.
-    let mut monitor = child.stdin.take()?;
-    monitor.write_all(SCRIPT.as_bytes()).await.ok()?;
-    let output = tokio::time::timeout(PROBE_TIMEOUT, child.wait_with_output()).await.ok()?.ok()?;
+    let output = host::probe(&["-qmp", "stdio", "-accel", accelerator], SCRIPT, PROBE_TIMEOUT).await?;
     let mut replies =
-        serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>().map_while(Result::ok);
+        serde_json::Deserializer::from_str(&output.stdout).into_iter::<Value>().map_while(Result::ok);
     let reply = replies.find(|reply| reply["return"].is_array())?;
     let is_unusable =
         |model: &&Value| model["unavailable-features"].as_array().is_some_and(|all| !all.is_empty());

@@ -1,10 +1,10 @@
 //! The node's network interfaces, from the JSON of ip-address(8).
 
-use std::{io, process::Stdio, time::Duration};
+use std::{io, time::Duration};
 
+use quorate_program::Program;
 use quorate_proto::usage::v1::NetworkInterface;
 use serde_json::Value;
-use tokio::process::Command;
 
 use crate::{
     error::Error,
@@ -15,16 +15,13 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interfaces by name, without the loopback interface and those of guests.
 pub(crate) async fn list() -> Result<Vec<NetworkInterface>, Error> {
-    let run = async {
-        let mut command = Command::new("ip");
-        command.args(["-json", "-details", "address", "show"]).stdin(Stdio::null()).kill_on_drop(true);
-        let output = tokio::time::timeout(TIMEOUT, command.output()).await??;
-        if !output.status.success() {
-            return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
-        }
-        Ok(parse(&serde_json::from_slice::<Vec<Value>>(&output.stdout)?))
-    };
-    run.await.map_err(Error::file("ip"))
+    let ip = Program::new("ip", "iproute2").args(["-json", "-details", "address", "show"]).deadline(TIMEOUT);
+    let links = ip
+        .run()
+        .await
+        .map_err(io::Error::other)
+        .and_then(|json| Ok(serde_json::from_str::<Vec<Value>>(&json)?));
+    Ok(parse(&links.map_err(Error::file("ip"))?))
 }
 
 fn items(value: &Value) -> &[Value] {

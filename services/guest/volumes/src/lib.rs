@@ -39,13 +39,14 @@ pub use self::{
         Storages, has_linked_clones, has_native_snapshots, is_shared, lacks_plugin,
         online::OnlineStorage,
         place::{Held, Place},
+        snapshots::check_snapshot_name,
     },
     volume::{
-        Volumes,
+        Volumes, convert_raw,
         locks::{lock_conflict, supports_direct_io},
         owners::Owners,
         removal::VolumeUsers,
-        reserve, run_qemu_img,
+        reserve,
     },
 };
 

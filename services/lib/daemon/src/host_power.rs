@@ -2,9 +2,9 @@
 //!
 //! Source: `systemctl list-jobs` of systemd 252; systemd.special(7) for the targets.
 
-use std::{fs, io, process::Stdio, time::Duration};
+use std::{fs, io, time::Duration};
 
-use tokio::process::Command;
+use quorate_program::Program;
 
 use crate::{Root, ServiceManager, atomic_file};
 
@@ -62,8 +62,11 @@ pub async fn planned() -> HostPower {
     // An unusable socket was reported at the daemon's start.
     let manager = ServiceManager::from_env().unwrap_or_default();
     manager.needs_time(QUERY_TIMEOUT + STOP_MARGIN);
-    let mut command = Command::new("systemctl");
-    command.args(["list-jobs", "--no-legend", "--plain"]).env_remove("NOTIFY_SOCKET");
+    let command = || {
+        Program::new("systemctl", "systemd")
+            .args(["list-jobs", "--no-legend", "--plain"])
+            .deadline(QUERY_TIMEOUT)
+    };
     let is_unit = manager.is_present() && std::path::Path::new("/run/systemd/system").exists();
     tokio::time::timeout(QUERY_TIMEOUT, query(command, is_unit)).await.unwrap_or_else(|_| {
         tracing::error!(within = ?QUERY_TIMEOUT, "systemd has not listed its jobs; assuming that the host stays up");
@@ -72,15 +75,11 @@ pub async fn planned() -> HostPower {
 }
 
 /// In a unit, a failure is retried. Elsewhere it means that there is no systemd to query.
-async fn query(mut command: Command, is_unit: bool) -> HostPower {
-    command.stdin(Stdio::null()).kill_on_drop(true);
+async fn query(command: impl Fn() -> Program, is_unit: bool) -> HostPower {
     let mut logged = String::new();
     loop {
-        let error = match command.output().await {
-            Ok(output) if output.status.success() => {
-                return parse_jobs(&String::from_utf8_lossy(&output.stdout));
-            }
-            Ok(output) => format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim()),
+        let error = match command().run().await {
+            Ok(jobs) => return parse_jobs(&jobs),
             Err(error) => error.to_string(),
         };
         if !is_unit {
@@ -125,9 +124,8 @@ mod tests {
     async fn a_failed_query_is_retried_only_in_a_unit() {
         for (is_unit, expected) in [(true, HostPower::Reboots), (false, HostPower::Stays)] {
             let directory = tempfile::tempdir().unwrap();
-            let mut command = Command::new("sh");
-            command.args(["-c", "mkdir failed && exit 1; echo 1 reboot.target start waiting"]);
-            command.current_dir(directory.path());
+            let script = r#"mkdir "$0/failed" && exit 1; echo 1 reboot.target start waiting"#;
+            let command = || Program::new("sh", "dash").args(["-c", script]).arg(directory.path());
             assert_eq!(query(command, is_unit).await, expected);
         }
     }

@@ -1,145 +1,47 @@
-//! The outbound HTTP/1.1 client, for notifications, ACME and OpenID Connect: one connection per request, and no redirects.
+//! The outbound HTTP client: [`Client`] for the API calls of notifications, ACME and OpenID Connect, and [`Fetch`] for downloads.
 //!
-//! It trusts the host's CA certificates, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`. A URL can hold secrets, so errors
-//! never repeat it.
+//! It trusts the host's CA certificates, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`. The proxy comes from datacenter.cfg
+//! alone, never from the environment.
 
+mod download;
+mod error;
 #[cfg(test)]
 mod tests;
 
-use std::{io, net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
-use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
-use hyper::{body::Incoming, client::conn::http1};
-use hyper_util::rt::TokioIo;
+use http::{Method, Request, Response, Uri, header};
+use reqwest::{Proxy, RequestBuilder, Url, redirect::Policy};
 use rustls::{
-    CertificateError, ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, ServerName, pem::PemObject as _},
+    ClientConfig, RootCertStore,
+    pki_types::{CertificateDer, pem::PemObject as _},
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-    task::JoinSet,
-};
-use tokio_rustls::TlsConnector;
 
-/// From the name lookup to the end of the response.
+pub use crate::{
+    download::{Download, Fetch},
+    error::Error,
+};
+
+/// The time for an API call, from the name lookup to the end of the response.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// For each address of a host but the last.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest time for connecting, which the addresses of a host share.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const BODY_MAX: usize = 1 << 20;
-
-/// A request that got no complete response.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The request's URL is unusable.
-    #[error("invalid URL: expected http://HOST[:PORT]/PATH or https://HOST[:PORT]/PATH")]
-    Url,
-    /// The proxy's URL is unusable.
-    #[error("invalid http_proxy in datacenter.cfg: expected http://[USER:PASSWORD@]HOST[:PORT]")]
-    ProxyUrl,
-    /// The additional CA certificates are unusable.
-    #[error("invalid CA certificate: expected X.509 certificates in PEM format")]
-    Roots,
-    /// The server or the proxy is unreachable.
-    #[error("cannot connect to the {0}: {1}")]
-    Connect(&'static str, io::Error),
-    /// The proxy opened no tunnel.
-    #[error("the http_proxy of datacenter.cfg responded with {0}")]
-    Tunnel(StatusCode),
-    /// The handshake failed.
-    #[error("the TLS handshake failed: {0}")]
-    Tls(String),
-    /// The connection broke, or the response is not HTTP.
-    #[error("the HTTP request failed: {0}")]
-    Http(String),
-    /// The response is too long.
-    #[error("the response exceeds 1 MiB")]
-    TooLarge,
-    /// The deadline has passed.
-    #[error("no response within {} s", TIMEOUT.as_secs())]
-    Timeout,
-}
-
-fn http_error(error: impl ToString) -> Error {
-    Error::Http(error.to_string())
-}
-
-fn tls_error(error: io::Error) -> Error {
-    Error::Tls(match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            "the server's certificate is not trusted; add its CA with update-ca-certificates".to_owned()
-        }
-        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
-            "the server's certificate is for another host name".to_owned()
-        }
-        _ => error.to_string(),
-    })
-}
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
-/// The server of a URL.
-#[derive(Clone)]
-struct Origin {
-    is_tls: bool,
-    /// Without the brackets of an IPv6 address.
-    host: String,
-    port: u16,
-    /// The value of the `Host` header.
-    authority: String,
-    /// Basic authentication, from `USER:PASSWORD@`.
-    credentials: Option<HeaderValue>,
-}
-
-impl Origin {
-    fn of(url: &Uri, plain_port: u16) -> Option<Self> {
-        let is_tls = url.scheme_str().filter(|scheme| ["http", "https"].contains(scheme))? == "https";
-        let (host, authority) = (url.host().filter(|host| !host.is_empty())?, url.authority()?.as_str());
-        let (user, authority) = authority.rsplit_once('@').unwrap_or(("", authority));
-        let default_port = if is_tls { 443 } else { plain_port };
-        let decoded: Vec<u8> = percent_encoding::percent_decode_str(user).collect();
-        let basic = format!("Basic {}", BASE64_STANDARD.encode(decoded));
-        Some(Self {
-            is_tls,
-            host: host.trim_matches(['[', ']']).to_owned(),
-            port: if authority == host { default_port } else { url.port_u16()? },
-            authority: authority.to_owned(),
-            credentials: basic.parse().ok().filter(|_| !user.is_empty()),
-        })
-    }
-
-    fn is_loopback(&self) -> bool {
-        self.host == "localhost" || self.host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
-    }
-}
+const PROXY_SCHEMES: [&str; 6] = ["http", "https", "socks4", "socks4a", "socks5", "socks5h"];
 
 /// Whether [`Client::send`] accepts this URL.
 #[must_use]
 pub fn is_valid_url(url: &Uri) -> bool {
-    Origin::of(url, 80).is_some()
+    matches!(url.scheme_str(), Some("http" | "https")) && Url::parse(&url.to_string()).is_ok()
 }
 
-/// Connects to the first address of a host that responds. The caller sets the deadline.
-async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut addresses: Vec<_> = tokio::net::lookup_host((host, port)).await?.collect();
-    let last = addresses.pop().ok_or(io::ErrorKind::AddrNotAvailable)?;
-    for address in addresses {
-        if let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            return Ok(stream);
-        }
-    }
-    TcpStream::connect(last).await
-}
-
-/// An HTTP and HTTPS client.
+/// An HTTP and HTTPS client. It opens one connection for each request.
 #[derive(Clone)]
 pub struct Client {
-    proxy: Option<Origin>,
+    proxy: Option<Proxy>,
     extra_roots: RootCertStore,
+    is_insecure: bool,
 }
 
 impl Client {
@@ -148,13 +50,8 @@ impl Client {
     /// # Errors
     /// [`Error::ProxyUrl`].
     pub fn new(proxy: Option<&str>) -> Result<Self, Error> {
-        // The default scheme and port are those of curl, which reads the same setting for downloads.
-        let parse = |url: &str| {
-            let scheme = if url.contains("://") { "" } else { "http://" };
-            Origin::of(&format!("{scheme}{url}").parse().ok()?, 1080).filter(|proxy| !proxy.is_tls)
-        };
-        let proxy = proxy.filter(|url| !url.is_empty()).map(|url| parse(url).ok_or(Error::ProxyUrl));
-        Ok(Self { proxy: proxy.transpose()?, extra_roots: RootCertStore::empty() })
+        let proxy = proxy.filter(|url| !url.is_empty()).map(|url| parse_proxy(url).ok_or(Error::ProxyUrl));
+        Ok(Self { proxy: proxy.transpose()?, extra_roots: RootCertStore::empty(), is_insecure: false })
     }
 
     /// Also trusts these CA certificates.
@@ -168,86 +65,87 @@ impl Client {
         if self.extra_roots.is_empty() { Err(Error::Roots) } else { Ok(self) }
     }
 
-    /// Sends a request with an absolute URL, and returns the response whatever its status.
+    /// Sends a request with an absolute URL, and returns the response whatever its status. It follows no redirect.
     ///
     /// # Errors
     /// Without a complete response of at most 1 MiB within 15 s.
     pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, Error> {
-        tokio::time::timeout(TIMEOUT, Box::pin(self.exchange(request))).await.map_err(|_| Error::Timeout)?
+        let (mut head, body) = request.into_parts();
+        if !is_valid_url(&head.uri) {
+            return Err(Error::Url);
+        }
+        let host = head.uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        let is_loopback =
+            host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+        let client = Self { proxy: self.proxy.clone().filter(|_| !is_loopback), ..self.clone() };
+        // Some servers require the length even of an empty body.
+        if [Method::POST, Method::PUT].contains(&head.method) {
+            head.headers.entry(header::CONTENT_LENGTH).or_insert(body.len().into());
+        }
+        within(TIMEOUT, async {
+            let request = client.transport(TIMEOUT).await?.request(head.method, head.uri.to_string());
+            let received = client.execute(request.headers(head.headers).body(body)).await?;
+            let mut response = Response::new(Bytes::new());
+            (*response.status_mut(), *response.headers_mut()) =
+                (received.status(), received.headers().clone());
+            *response.body_mut() = short_body(received).await?;
+            Ok(response)
+        })
+        .await
     }
 
-    async fn exchange(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, Error> {
-        let url = request.uri().clone();
-        let origin = Origin::of(&url, 80).ok_or(Error::Url)?;
-        let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
-        let mut target = format!("{}{query}", url.path());
-        // Dropping the set closes the connections.
-        let mut connections = JoinSet::new();
-        let proxy = self.proxy.as_ref().filter(|_| !origin.is_loopback());
-        let (role, peer) = proxy.map_or(("server", &origin), |proxy| ("http_proxy of datacenter.cfg", proxy));
-        let mut stream: Box<dyn Stream> =
-            Box::new(connect(&peer.host, peer.port).await.map_err(|error| Error::Connect(role, error))?);
-        if let Some(proxy) = proxy {
-            let credentials = proxy.credentials.clone().map(|value| (header::PROXY_AUTHORIZATION, value));
-            if origin.is_tls {
-                let server = format!("{}:{}", url.host().unwrap_or_default(), origin.port);
-                let tunnel = Request::connect(&server).header(header::HOST, &server).body(Bytes::new());
-                let mut tunnel = tunnel.map_err(|_| Error::Url)?;
-                tunnel.headers_mut().extend(credentials);
-                let response = call(stream, tunnel, &mut connections).await?;
-                if !response.status().is_success() {
-                    return Err(Error::Tunnel(response.status()));
-                }
-                stream = Box::new(TokioIo::new(hyper::upgrade::on(response).await.map_err(http_error)?));
-            } else {
-                request.headers_mut().extend(credentials);
-                target = format!("http://{}{target}", origin.authority);
-            }
-        }
-        if origin.is_tls {
-            let name = ServerName::try_from(origin.host.clone()).map_err(|_| Error::Url)?;
-            stream = Box::new(self.connector().await?.connect(name, stream).await.map_err(tls_error)?);
-        }
-        *request.uri_mut() = target.parse().map_err(|_| Error::Url)?;
-        let has_body = [Method::POST, Method::PUT].contains(request.method());
-        for (name, default) in [
-            (header::HOST, origin.authority.parse::<HeaderValue>().ok()),
-            (header::USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")).parse().ok()),
-            (header::AUTHORIZATION, origin.credentials),
-            (header::CONTENT_LENGTH, has_body.then_some(request.body().len().into())),
-        ] {
-            if let Some(default) = default {
-                request.headers_mut().entry(name).or_insert(default);
-            }
-        }
-        let (head, body) = call(stream, request, &mut connections).await?.into_parts();
-        match Limited::new(body, BODY_MAX).collect().await {
-            Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
-            Err(error) if error.is::<LengthLimitError>() => Err(Error::TooLarge),
-            Err(error) => Err(http_error(error)),
-        }
-    }
-
-    /// Reads the trust store each time, so that a new CA needs no restart.
-    async fn connector(&self) -> Result<TlsConnector, Error> {
+    /// A client of the library, which gives up on a server that is silent for `patience`. The trust store is read each time,
+    /// so that a new CA needs no restart.
+    async fn transport(&self, patience: Duration) -> Result<reqwest::Client, Error> {
         let of_host = tokio::task::spawn_blocking(|| rustls_native_certs::load_native_certs().certs).await;
         let mut roots = self.extra_roots.clone();
-        roots.add_parsable_certificates(of_host.map_err(http_error)?);
+        roots.add_parsable_certificates(of_host.unwrap_or_default());
+        // This also installs the default provider, which reqwest needs to accept any certificate.
         #[expect(
             deprecated,
             reason = "ring has no post-quantum key exchange, but it is the one provider of this project"
         )]
-        let builder = ClientConfig::builder();
-        Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into())
+        let tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let builder = reqwest::Client::builder()
+            .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION")))
+            .redirect(Policy::none())
+            .connect_timeout(patience.min(CONNECT_TIMEOUT))
+            .read_timeout(patience)
+            .no_proxy();
+        let builder = match self.is_insecure {
+            true => builder.tls_danger_accept_invalid_certs(true),
+            false => builder.tls_backend_preconfigured(tls),
+        };
+        Ok(self.proxy.iter().cloned().fold(builder, reqwest::ClientBuilder::proxy).build()?)
+    }
+
+    async fn execute(&self, request: RequestBuilder) -> Result<reqwest::Response, Error> {
+        request.send().await.map_err(|error| match error.into() {
+            Error::Connect(cause) if self.proxy.is_some() => Error::Proxy(cause),
+            error => error,
+        })
     }
 }
 
-async fn call(
-    stream: Box<dyn Stream>,
-    request: Request<Bytes>,
-    connections: &mut JoinSet<hyper::Result<()>>,
-) -> Result<Response<Incoming>, Error> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(http_error)?;
-    connections.spawn(connection.with_upgrades());
-    sender.send_request(request.map(Full::new)).await.map_err(http_error)
+/// A proxy without a scheme speaks HTTP. Without a port it listens on 1080, or on 443 if it speaks HTTPS.
+fn parse_proxy(text: &str) -> Option<Proxy> {
+    let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
+    let uri: Uri = format!("http://{rest}").parse().ok().filter(|_| PROXY_SCHEMES.contains(&scheme))?;
+    let port = if uri.port().is_some() || scheme == "https" { "" } else { ":1080" };
+    Proxy::all(Url::parse(&format!("{scheme}://{}{port}", uri.authority()?)).ok()?).ok()
+}
+
+async fn short_body(mut response: reqwest::Response) -> Result<Bytes, Error> {
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await? {
+        body.extend_from_slice(&chunk);
+        if body.len() > BODY_MAX {
+            return Err(Error::TooLarge);
+        }
+    }
+    Ok(body.into())
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    tokio::time::timeout(limit, Box::pin(work)).await.map_err(|_| Error::Timeout(limit))?
 }

@@ -1,8 +1,10 @@
 //! The client against scripted servers and proxies on loopback.
 
+use std::sync::Arc;
+
 use rustls::{ServerConfig, pki_types::PrivateKeyDer};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpListener,
 };
 use tokio_rustls::TlsAcceptor;
@@ -18,7 +20,7 @@ async fn listen() -> (TcpListener, String) {
 }
 
 /// Returns the head of the request.
-async fn respond(stream: &mut impl Stream, response: &str) -> String {
+async fn respond(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), response: &str) -> String {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap().into());
@@ -29,6 +31,14 @@ async fn respond(stream: &mut impl Stream, response: &str) -> String {
 
 fn get(url: &str) -> Request<Bytes> {
     Request::get(url).body(Bytes::new()).unwrap()
+}
+
+fn fetch<'a>(url: &'a str, proxy: &'a str) -> Fetch<'a> {
+    Fetch { url, proxy: Some(proxy), is_insecure: false, may_downgrade: false }
+}
+
+fn redirect(location: &str) -> String {
+    format!("HTTP/1.1 302 Found\r\nlocation: {location}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
 }
 
 #[tokio::test]
@@ -44,15 +54,15 @@ async fn https_is_tunnelled_and_needs_a_trusted_certificate_for_its_name() {
         .with_single_cert(vec![identity.cert.der().clone()], key);
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
     let (listener, address) = listen().await;
-    let proxy = async || {
+    let proxy = async |response: &str| {
         let mut stream = listener.accept().await.unwrap().0;
         let outer = respond(&mut stream, "HTTP/1.1 200 OK\r\n\r\n").await;
-        Some((outer, respond(&mut acceptor.accept(stream).await.ok()?, OK).await))
+        Some((outer, respond(&mut acceptor.accept(stream).await.ok()?, response).await))
     };
     let plain = Client::new(Some(&format!("http://u:p%40@{address}"))).unwrap();
     let trusting = plain.clone().with_roots(identity.cert.pem().as_bytes()).unwrap();
 
-    let (response, heads) = tokio::join!(trusting.send(get("https://a.invalid?q")), proxy());
+    let (response, heads) = tokio::join!(trusting.send(get("https://a.invalid?q")), proxy(OK));
     assert_eq!(response.unwrap().body(), "ok");
     let (outer, inner) = heads.unwrap();
     assert!(outer.starts_with("CONNECT a.invalid:443 ") && outer.contains("Basic dTpwQA=="), "{outer}");
@@ -61,9 +71,13 @@ async fn https_is_tunnelled_and_needs_a_trusted_certificate_for_its_name() {
     for (client, url, cause) in
         [(plain, "https://a.invalid", "not trusted"), (trusting, "https://b.invalid", "another host")]
     {
-        let error = tokio::join!(client.send(get(url)), proxy()).0.unwrap_err().to_string();
+        let error = tokio::join!(client.send(get(url)), proxy(OK)).0.unwrap_err().to_string();
         assert!(error.contains(cause) && !error.contains(".invalid"), "{error}");
     }
+    let insecure = Fetch { is_insecure: true, ..fetch("https://b.invalid", &address) };
+    assert_eq!(tokio::join!(insecure.text(), proxy(OK)).0.unwrap(), "ok");
+    let downgrade = redirect("http://b.invalid");
+    assert!(matches!(tokio::join!(insecure.text(), proxy(&downgrade)).0, Err(Error::Redirect(_))));
 }
 
 #[tokio::test]
@@ -81,6 +95,54 @@ async fn http_uses_the_proxy_except_for_loopback_and_its_response_is_bounded() {
     let long = format!("HTTP/1.1 200 OK\r\n\r\n{}", "a".repeat(BODY_MAX + 1));
     let (response, head) = tokio::join!(client.send(get(&format!("http://{address}/x"))), serve(&long));
     assert!(matches!(response, Err(Error::TooLarge)) && head.starts_with("GET /x "), "{head}");
+}
+
+#[tokio::test]
+async fn a_redirect_keeps_the_password_for_its_server_and_for_the_proxy_only() {
+    let (listener, address) = listen().await;
+    let serve = async |response: &str| respond(&mut listener.accept().await.unwrap().0, response).await;
+    let proxy = format!("x:y@{address}");
+    let fetch = fetch("http://u:p@a.invalid/1", &proxy);
+    let last = "HTTP/1.1 200 OK\r\ncontent-length: 70\r\n\r\n";
+    let (headers, heads) = tokio::join!(fetch.headers(), async {
+        [
+            serve(&redirect("http://a.invalid/2")).await,
+            serve(&redirect("http://b.invalid/3")).await,
+            serve(last).await,
+        ]
+    });
+    assert_eq!(headers.unwrap()[header::CONTENT_LENGTH], "70", "the last response counts");
+    assert_eq!(heads.each_ref().map(|head| head.contains("Basic dTpw")), [true, true, false]);
+    assert!(heads.iter().all(|head| head.starts_with("HEAD ") && head.contains("Basic eDp5")), "{heads:?}");
+}
+
+#[tokio::test]
+async fn a_download_fails_unless_it_gets_the_whole_file() {
+    let (listener, address) = listen().await;
+    let fetch = fetch("http://a.invalid/secret", &address);
+    for (response, cause) in [
+        ("HTTP/1.1 300 Multiple Choices\r\n\r\n".to_owned(), "status 300"),
+        ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nshort".to_owned(), "before message length"),
+        (redirect("file:///a"), "\"file\""),
+        (redirect("/again"), "more than 10 times"),
+    ] {
+        let serve = async {
+            loop {
+                respond(&mut listener.accept().await.unwrap().0, &response).await;
+            }
+        };
+        let error =
+            tokio::select! { text = fetch.text() => text.unwrap_err().to_string(), never = serve => never };
+        assert!(error.contains(cause) && !error.contains("secret"), "{error}");
+    }
+}
+
+#[test]
+fn an_unusable_proxy_is_an_error_and_never_a_direct_connection() {
+    for (proxy, is_valid) in [("a", true), ("socks5h://u:p@a/", true), ("ftp://a", false), ("a:99999", false)]
+    {
+        assert_eq!(Client::new(Some(proxy)).is_ok(), is_valid, "{proxy}");
+    }
 }
 
 #[test]

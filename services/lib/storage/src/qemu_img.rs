@@ -11,9 +11,12 @@ use std::{
 };
 
 use quorate_formats::guest::{VolumeId, volume::Access};
+use quorate_program::{NO_DEADLINE, Program};
 use serde_json::Value;
 
-use crate::{Error, Image, Observer, Source, Transfer, dir::snapshots::Snapshot, tracking::Mark};
+use crate::{
+    Error, Image, Observer, Source, Transfer, dir::snapshots::Snapshot, tool::OUTPUT_MIB, tracking::tracked,
+};
 
 const PROGRAM: &str = "qemu-img";
 /// The exit status of `setpriv` if the program does not exist.
@@ -29,10 +32,10 @@ const OBSERVE_INTERVAL: Duration = Duration::from_millis(20);
 /// of CPU time. Waiting for a slow storage does not count.
 const LIMITS: [&str; 3] = ["--data=2147483648", "--cpu=120", "--core=0"];
 
-/// A command with these first arguments, which reports errors in English.
+/// A command for [`run`] with these first arguments.
 pub(crate) fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(PROGRAM);
-    command.args(arguments).env("LC_ALL", "C").stdin(Stdio::null());
+    command.args(arguments);
     command
 }
 
@@ -56,17 +59,13 @@ fn limited(program: &str, arguments: &[&str]) -> Command {
 }
 
 /// Runs a command on an image, and returns its standard output.
-pub(crate) fn run(image: impl Display, command: &mut Command) -> Result<Vec<u8>, Error> {
-    let mut mark = Mark::attach(command);
-    let output = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().and_then(|child| {
-        mark.started(child.id());
-        child.wait_with_output()
-    });
-    let output = output.map_err(|error| not_started(&image, error))?;
+pub(crate) fn run(image: impl Display, command: Command) -> Result<String, Error> {
+    let program = Program::of(command, "qemu-utils").deadline(NO_DEADLINE).output_mib(OUTPUT_MIB);
+    let output = tracked(program).output_blocking().map_err(|error| Error::failed(&image, error))?;
     if output.status.success() {
         return Ok(output.stdout);
     }
-    let messages = messages(output.stderr.as_slice(), || ());
+    let messages = messages(output.stderr.as_bytes(), || ());
     match output.status.code() {
         Some(NOT_FOUND) => Err(not_started(image, messages)),
         _ if messages.is_empty() => Err(Error::failed(image, format!("{PROGRAM} failed: {}", output.status))),
@@ -75,8 +74,8 @@ pub(crate) fn run(image: impl Display, command: &mut Command) -> Result<Vec<u8>,
 }
 
 /// Runs a command that prints JSON.
-pub(crate) fn query(image: impl Display, command: &mut Command) -> Result<Value, Error> {
-    serde_json::from_slice(&run(&image, command)?)
+pub(crate) fn query(image: impl Display, command: Command) -> Result<Value, Error> {
+    serde_json::from_str(&run(&image, command)?)
         .map_err(|error| Error::failed(image, format!("invalid output of {PROGRAM}: {error}")))
 }
 
@@ -265,9 +264,9 @@ mod tests {
 
     #[test]
     fn a_limited_command_has_its_limits_and_its_death_is_reported() {
-        let limits = run("a.img", &mut limited("sh", &["-c", "ulimit -H -d; ulimit -H -t"])).unwrap();
-        assert_eq!(limits, b"2097152\n120\n");
-        let error = run("a.img", &mut limited("sh", &["-c", "kill -KILL $$"])).unwrap_err().to_string();
+        let limits = run("a.img", limited("sh", &["-c", "ulimit -H -d; ulimit -H -t"])).unwrap();
+        assert_eq!(limits, "2097152\n120\n");
+        let error = run("a.img", limited("sh", &["-c", "kill -KILL $$"])).unwrap_err().to_string();
         assert!(error.contains("a.img") && error.contains("SIGKILL"), "{error}");
     }
 }

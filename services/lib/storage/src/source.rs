@@ -88,10 +88,9 @@ impl Source {
                 return Err(Error::failed(name, format!("it is damaged, incomplete or in use: {detail}")));
             }
         }
-        let info = qemu_img::query(
-            &name,
-            source.add_to(&mut qemu_img::limited_command(&["info", "--output=json"])),
-        )?;
+        let mut info = qemu_img::limited_command(&["info", "--output=json"]);
+        source.add_to(&mut info);
+        let info = qemu_img::query(&name, info)?;
         let bytes = info["virtual-size"].as_u64().and_then(|bytes| bytes.checked_next_multiple_of(512));
         source.virtual_bytes =
             bytes.filter(|bytes| *bytes > 0).ok_or_else(|| Error::failed(name, "the image is empty"))?;
@@ -208,7 +207,8 @@ mod tests {
 
     fn qemu_img(directory: &Path, line: &str) {
         let mut command = qemu_img::command(&line.split(' ').collect::<Vec<_>>());
-        qemu_img::run(line, command.current_dir(directory)).unwrap();
+        command.current_dir(directory);
+        qemu_img::run(line, command).unwrap();
     }
 
     #[test]

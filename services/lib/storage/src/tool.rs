@@ -6,79 +6,47 @@ use std::{
     env,
     ffi::OsStr,
     fmt::Display,
-    fs::File,
-    io::{self, Read as _, Seek as _},
-    os::unix::process::CommandExt as _,
     path::Path,
-    process::{Command, ExitStatus, Stdio},
-    sync::mpsc,
+    process::Command,
     thread,
     time::{Duration, Instant},
 };
 
-use nix::{
-    sys::{
-        memfd::{MFdFlags, memfd_create},
-        signal::{Signal, killpg},
-    },
-    unistd::Pid,
-};
+use quorate_program::Program;
+pub(crate) use quorate_program::{DEADLINE, GRACE, Output};
 
-use crate::{Error, tracking::Mark};
+use crate::{Error, tracking};
 
-/// The deadline unless [`Tool::deadline`] sets another.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
-/// The time between SIGTERM and SIGKILL, in which LVM resumes the devices that it has suspended.
-pub(crate) const GRACE: Duration = Duration::from_secs(2);
+/// The most output of a tool, in MiB. Listings grow with the size of a storage.
+pub(crate) const OUTPUT_MIB: u64 = 1024;
 /// The pause between two attempts of [`poll`].
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The most lines of standard error in a message.
-const MESSAGE_LINES: usize = 4;
 
 /// A command line that has not run yet.
 #[must_use]
 pub(crate) struct Tool {
     storage: String,
-    program: &'static str,
-    package: &'static str,
-    command: Command,
-    deadline: Duration,
+    name: &'static str,
+    program: Program,
     /// The first value that looks like an option.
     rejected: Option<String>,
     guard: Option<Box<dyn Send>>,
 }
 
-/// The result of a tool that has exited.
-#[derive(Debug)]
-pub(crate) struct Output {
-    pub(crate) status: ExitStatus,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
-    program: &'static str,
-}
-
 impl Tool {
-    /// A program of this Debian package, run for this storage. It reports errors in English.
-    pub(crate) fn new(storage: &str, program: &'static str, package: &'static str) -> Self {
+    /// A program of this Debian package, run for this storage.
+    pub(crate) fn new(storage: &str, name: &'static str, package: &'static str) -> Self {
         let mut path =
             env::var_os("PATH").filter(|path| !path.is_empty()).unwrap_or_else(|| "/usr/bin".into());
         path.push(":/usr/sbin:/sbin");
-        let mut command = Command::new(program);
-        command.env("PATH", path).env("LC_ALL", "C").stdin(Stdio::null()).process_group(0);
-        Self {
-            storage: storage.to_owned(),
-            program,
-            package,
-            command,
-            deadline: DEADLINE,
-            rejected: None,
-            guard: None,
-        }
+        // The group gets SIGTERM before SIGKILL, so that LVM resumes the devices that it has suspended.
+        let program = Program::new(name, package).in_own_group().output_mib(OUTPUT_MIB);
+        Self { storage: storage.to_owned(), name, program, rejected: None, guard: None }.env("PATH", path)
     }
 
     /// Appends subcommands and options.
     pub(crate) fn args(mut self, arguments: &[&'static str]) -> Self {
-        self.command.args(arguments);
+        self.program.command().args(arguments);
         self
     }
 
@@ -88,7 +56,7 @@ impl Tool {
         if value.is_empty() || value.as_encoded_bytes().starts_with(b"-") {
             self.rejected.get_or_insert_with(|| value.to_string_lossy().escape_debug().to_string());
         }
-        self.command.arg(value);
+        self.program.command().arg(value);
         self
     }
 
@@ -99,13 +67,13 @@ impl Tool {
 
     /// Sets an environment variable.
     pub(crate) fn env(mut self, name: &'static str, value: impl AsRef<OsStr>) -> Self {
-        self.command.env(name, value);
+        self.program.command().env(name, value);
         self
     }
 
     /// Replaces [`DEADLINE`].
     pub(crate) fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline;
+        self.program = self.program.deadline(deadline);
         self
     }
 
@@ -117,24 +85,18 @@ impl Tool {
 
     /// The command, for a caller that streams its input or output. It has no deadline.
     pub(crate) fn into_command(self) -> Result<Command, Error> {
-        self.check_values().map(|()| self.command)
+        self.check_values().map(|()| self.program.into_command())
     }
 
     fn check_values(&self) -> Result<(), Error> {
         let Some(value) = &self.rejected else { return Ok(()) };
-        let reason =
-            format!("invalid argument '{value}' for {}: it is empty or begins with '-'", self.program);
+        let reason = format!("invalid argument '{value}' for {}: it is empty or begins with '-'", self.name);
         Err(Error::unusable(&self.storage, reason))
     }
 
     /// Runs it, and returns its standard output. A failure is [`Error::Failed`] on `subject`.
     pub(crate) fn run(self, subject: impl Display) -> Result<String, Error> {
-        let output = self.output()?;
-        if output.status.success() {
-            Ok(output.stdout)
-        } else {
-            Err(Error::failed(subject, output.message()))
-        }
+        self.output()?.success().map_err(|error| Error::failed(subject, error))
     }
 
     /// Runs it, whatever its exit status. At the deadline its process group is killed but not awaited: a process that waits
@@ -144,26 +106,14 @@ impl Tool {
     /// [`Error::TimedOut`]; [`Error::Unusable`] if it cannot be started or a value is invalid.
     pub(crate) fn output(self) -> Result<Output, Error> {
         self.check_values()?;
-        let Self { storage, program, package, mut command, deadline, guard, .. } = self;
-        match execute(&mut command, deadline, guard) {
-            Ok(Some((status, stdout, stderr))) => Ok(Output { status, stdout, stderr, program }),
-            Ok(None) => Err(Error::TimedOut { storage, program, deadline }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Err(Error::unusable(&storage, format!("{program} is missing; install the package {package}")))
+        let Self { storage, name, program, guard, .. } = self;
+        let program = tracking::tracked(program.while_running(|_| guard));
+        program.output_blocking().map_err(|error| match error {
+            quorate_program::Error::TimedOut(_, deadline) => {
+                Error::TimedOut { storage, program: name, deadline }
             }
-            Err(error) => Err(Error::unusable(&storage, format!("cannot run {program}: {error}"))),
-        }
-    }
-}
-
-impl Output {
-    /// The tool's name and the end of its standard error, on one line.
-    pub(crate) fn message(&self) -> String {
-        let lines: Vec<&str> = self.stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-        match &lines[lines.len().saturating_sub(MESSAGE_LINES)..] {
-            [] => format!("{} failed: {}", self.program, self.status),
-            last => format!("{} failed: {}", self.program, last.join("; ")),
-        }
+            error => Error::unusable(&storage, error.to_string()),
+        })
     }
 }
 
@@ -186,43 +136,6 @@ pub(crate) fn poll<T>(
         #[expect(clippy::disallowed_methods, reason = "the interval of a wait with a deadline")]
         thread::sleep(POLL_INTERVAL);
     }
-}
-
-/// The status, standard output and standard error of a command; `None` after the deadline.
-fn execute(
-    command: &mut Command,
-    deadline: Duration,
-    guard: Option<Box<dyn Send>>,
-) -> io::Result<Option<(ExitStatus, String, String)>> {
-    // Unlike pipes, files need no reader, and a daemon that the tool starts cannot delay their end.
-    let capture = || memfd_create("tool", MFdFlags::MFD_CLOEXEC).map(File::from);
-    let (stdout, stderr) = (capture()?, capture()?);
-    let mut mark = Mark::attach(command);
-    let mut child = command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?).spawn()?;
-    mark.started(child.id());
-    let group = Pid::from_raw(child.id().cast_signed());
-    let (sender, exited) = mpsc::channel();
-    thread::Builder::new().name("storage-tool".to_owned()).spawn(move || {
-        let status = child.wait();
-        drop(mark);
-        drop(guard);
-        sender.send(status)
-    })?;
-    if let Ok(status) = exited.recv_timeout(deadline) {
-        return Ok(Some((status?, text(stdout)?, text(stderr)?)));
-    }
-    // Both fail only if the group is gone.
-    let _ = killpg(group, Signal::SIGTERM);
-    let _ = exited.recv_timeout(GRACE);
-    let _ = killpg(group, Signal::SIGKILL);
-    Ok(None)
-}
-
-fn text(mut file: File) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    file.rewind()?;
-    file.read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use std::{
     time::UNIX_EPOCH,
 };
 
+use quorate_program::Program;
 use quorate_types::Vmid;
 
 static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
@@ -24,6 +25,15 @@ static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
 /// Tracks all further tools of this process in its node's `directory`. Only the first call counts.
 pub fn enable(directory: PathBuf) {
     let _ = DIRECTORY.set(directory);
+}
+
+/// Tracks a program that has all its arguments and needs no input.
+pub fn tracked(mut program: Program) -> Program {
+    let mut mark = Mark::attach(program.command());
+    program.while_running(|pid| {
+        mark.started(pid);
+        mark
+    })
 }
 
 /// The file of a running tool, if it has one. Drop it when the tool has exited.

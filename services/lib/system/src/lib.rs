@@ -12,7 +12,6 @@
 //! | `packages.rs` | pending updates |
 //! | `etc/` | the time zone and name resolution; nothing else changes the host |
 //! | `report/` | the support report, and its allow lists |
-//! | `tool.rs` | runs a program within limits |
 
 mod disks;
 mod etc;
@@ -21,7 +20,6 @@ mod journal;
 mod packages;
 pub mod report;
 mod services;
-mod tool;
 
 use std::path::Path;
 
@@ -52,6 +50,12 @@ type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl From<tokio::task::JoinError> for Error {
     fn from(error: tokio::task::JoinError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl From<quorate_program::Error> for Error {
+    fn from(error: quorate_program::Error) -> Self {
         Self::Failed(error.to_string())
     }
 }

@@ -10,10 +10,11 @@ use std::{
 
 use prost_types::Timestamp;
 use quorate_daemon::Root;
+use quorate_program::Program;
 use quorate_proto::system::v1::{ListPackageUpdatesResponse, PackageUpdate};
 use tokio::sync::Mutex;
 
-use crate::{Error, Result, owns_host, tool::Tool};
+use crate::{Error, Result, owns_host};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// The settings of apt that name the files on which the result depends.
@@ -52,8 +53,8 @@ fn changed(path: &Path) -> Option<(i64, i64)> {
 
 async fn stamps() -> Result<Stamps> {
     let keys = INPUTS.split(' ').flat_map(|key| ["P".to_owned(), format!("Dir::{key}/f")]);
-    let tool = Tool::new("apt-config", "apt").args(["shell"]).args(keys.collect::<Vec<_>>());
-    let text = tool.text().await?;
+    let tool = Program::new("apt-config", "apt").args(["shell"]).args(keys.collect::<Vec<_>>());
+    let text = tool.run().await?;
     let read = move || {
         let mut stamps = Stamps::new();
         for path in text.lines().filter_map(|line| line.strip_prefix("P='")?.strip_suffix('\'')) {
@@ -66,26 +67,26 @@ async fn stamps() -> Result<Stamps> {
 }
 
 /// A node that shares its host does not write apt's cache.
-fn apt(root: &Root, program: &str) -> Tool {
-    let tool = Tool::new(program, "apt").timeout(TIMEOUT);
+fn apt(root: &Root, program: &str) -> Program {
+    let tool = Program::new(program, "apt").deadline(TIMEOUT);
     if owns_host(root) { tool } else { tool.args(["-oDir::Cache::pkgcache=", "-oDir::Cache::srcpkgcache="]) }
 }
 
 async fn query(root: &Root) -> Result<ListPackageUpdatesResponse> {
     let lists = apt(root, "apt-get")
         .args(["indextargets", "--format", "$(FILENAME)", "Created-By: Packages"])
-        .text()
+        .run()
         .await?;
     let Some((seconds, _)) = lists.lines().filter_map(|path| changed(Path::new(path))).max() else {
         return Err(Error::Failed("apt has no package lists; run 'apt-get update' on the node".into()));
     };
     let mut updates = parse_plan(
-        &apt(root, "apt-get").args(["--simulate", "--verbose-versions", "dist-upgrade"]).text().await?,
+        &apt(root, "apt-get").args(["--simulate", "--verbose-versions", "dist-upgrade"]).run().await?,
     )?;
     if !updates.is_empty() {
         let versions: Vec<_> =
             updates.iter().map(|update| format!("{}={}", update.package, update.version)).collect();
-        let records = apt(root, "apt-cache").args(["show", "--"]).args(versions).text().await?;
+        let records = apt(root, "apt-cache").args(["show", "--"]).args(versions).run().await?;
         records.split("\n\n").for_each(|record| describe(&mut updates, record));
     }
     Ok(ListPackageUpdatesResponse { updates, lists_time: Some(Timestamp { seconds, nanos: 0 }) })

@@ -7,9 +7,10 @@ use quorate_daemon::{
     Root,
     liveness::{Liveness, LivenessProbe},
 };
+use quorate_program::Program;
 use quorate_proto::system::v1::HostService;
 
-use crate::{Result, has_units, tool::Tool};
+use crate::{Result, has_units};
 
 /// The daemons of a node, with their descriptions.
 pub(crate) const DAEMONS: [(&str, &str); 9] = [
@@ -33,11 +34,11 @@ pub(crate) async fn list(root: &Root) -> Result<Vec<HostService>> {
     if !has_units(root) {
         return Ok(probed);
     }
-    let systemctl = Tool::new("systemctl", "systemd")
+    let systemctl = Program::new("systemctl", "systemd")
         .args(["show", "--property=Id,Description,LoadState,ActiveState,SubState,UnitFileState"])
         .args(probed.iter().map(|daemon| &daemon.name))
         .args(HOST_UNITS.split(' '));
-    Ok(systemctl.text().await?.split("\n\n").filter_map(|block| unit(block, &probed)).collect())
+    Ok(systemctl.run().await?.split("\n\n").filter_map(|block| unit(block, &probed)).collect())
 }
 
 async fn probe(root: &Root, daemon: &str, description: &str) -> HostService {

@@ -4,7 +4,7 @@
 
 use std::{fs::File, path::Path};
 
-use guestd_host::program;
+use quorate_program::Program;
 use replication_core::primary::Bitmaps;
 use serde_json::{Value, json};
 
@@ -93,9 +93,11 @@ pub async fn save(vm: &Vm, key: &str, path: &Path) -> Result<(), Error> {
         delete_node(vm, SAVED).await?;
     }
     let (file, bytes) = (path.display().to_string(), size(vm, &nodes, key)?.to_string());
-    let created =
-        program::run("qemu-img", &["create", "-q", "-f", "qcow2", &file, &bytes], "qemu-utils").await;
-    created.map_err(|reason| failed(vm, reason))?;
+    let created = Program::new("qemu-img", "qemu-utils")
+        .args(["create", "-q", "-f", "qcow2", &file, &bytes])
+        .run()
+        .await;
+    created.map_err(|error| failed(vm, error))?;
     open(vm, SAVED, path, false).await?;
     let actions = json!([
         { "type": "block-dirty-bitmap-add", "data": { "node": SAVED, "name": SAVED, "persistent": true } },

@@ -10,40 +10,38 @@ use std::{
 
 use guest_core::command_line::replication::Endpoint;
 use guestd_volumes::block::nbd::Nbd;
+use quorate_program::Program;
 use tokio::{
     process::{Child, Command},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 use crate::launch::START_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-fn command(program: &str, export: &Endpoint, key: &str) -> Command {
+fn command(program: &str, export: &Endpoint, key: &str) -> Program {
     let (host, port, credentials) = (&export.host, export.port, export.credentials_id());
     let image = format!(
         "driver=nbd,server.type=inet,server.host={host},server.port={port},export={key},tls-creds={credentials}"
     );
-    let mut command = Command::new(program);
-    command.args(["--object", &export.credentials().to_string(), "--image-opts", &image]);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-    command
-}
-
-fn not_installed(program: &str, error: &std::io::Error) -> String {
-    format!("cannot run {program}: {error}; is the package qemu-utils installed?")
+    Program::new(program, "qemu-utils").args([
+        "--object",
+        &export.credentials().to_string(),
+        "--image-opts",
+        &image,
+    ])
 }
 
 /// Makes all writes durable that the export has acknowledged, on any connection.
 pub async fn flush(export: &Endpoint, keys: &[String], limit: Duration) -> Result<(), String> {
     for key in keys {
-        let output = timeout(limit, command("qemu-io", export, key).args(["-c", "flush"]).output()).await;
-        let cause = match output {
-            Ok(Ok(output)) if output.status.success() => continue,
-            Ok(Ok(output)) if output.stderr.is_empty() => "its flush has failed".to_owned(),
-            Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-            Ok(Err(error)) => return Err(not_installed("qemu-io", &error)),
-            Err(_) => format!("no response within {} s", limit.as_secs()),
+        let cause = match command("qemu-io", export, key).args(["-c", "flush"]).deadline(limit).output().await
+        {
+            Ok(output) if output.status.success() => continue,
+            Ok(output) if output.stderr.is_empty() => "its flush has failed".to_owned(),
+            Ok(output) => output.message(),
+            Err(error) => error.to_string(),
         };
         return Err(format!("the export of {key} at {} port {}: {cause}", export.host, export.port));
     }
@@ -65,11 +63,14 @@ impl Bridge {
         directory: &Path,
     ) -> Result<(Self, Nbd<UnixStream>), String> {
         let socket = directory.join(format!("{:08x}.sock", rand::random::<u32>()));
-        let mut command = command("qemu-nbd", export, key);
+        let mut command = Command::from(command("qemu-nbd", export, key).into_command());
+        command.stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
         command
             .args(["--discard=unmap", "--detect-zeroes=unmap", "--cache=writeback", "--socket"])
             .arg(&socket);
-        let mut process = command.spawn().map_err(|error| not_installed("qemu-nbd", &error))?;
+        let mut process = command
+            .spawn()
+            .map_err(|error| format!("cannot run qemu-nbd: {error}; is the package qemu-utils installed?"))?;
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             let path = socket.clone();

@@ -5,13 +5,12 @@ use std::{
     io,
     os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
     path::Path,
-    process::Stdio,
 };
 
 use guest_core::cloud_init::Data;
-use guestd_volumes::run_qemu_img;
+use guestd_volumes::convert_raw;
 use quorate_formats::guest::{VolumeId, cloud_init::VOLUME_BYTES};
-use tokio::process::Command;
+use quorate_program::{NO_DEADLINE, Program};
 
 use crate::{
     error::{Error, VolumeError},
@@ -50,9 +49,7 @@ async fn replace_file(guests: &Guests, iso: &Path, volume: &VolumeId) -> Result<
     let temporary = path.with_file_name(format!(".{}.tmp", volume.file_name()));
     let new = temporary.clone();
     storage.io_as(move || create_private(&new).map_err(Error::file(&new))).await?;
-    let mut convert = Command::new("qemu-img");
-    convert.args(["convert", "-f", "raw", "-O", volume.format().name()]).arg(iso).arg(&temporary);
-    let converted = storage.watch(run_qemu_img(volume, &mut convert)).await?.map_err(Error::from);
+    let converted = storage.watch(convert_raw(volume, &[], iso, &temporary)).await?.map_err(Error::from);
     let finish = move || {
         let renamed = converted.and_then(|_| fs::rename(&temporary, &path).map_err(Error::file(&path)));
         renamed.inspect_err(|_| drop(fs::remove_file(&temporary)))
@@ -77,26 +74,15 @@ async fn make_iso(data: Data, scratch: &Path, iso: &Path, volume: &VolumeId) -> 
             fs::create_dir_all(file.parent().unwrap_or(&tree)).and_then(|()| fs::write(&file, content));
         written.map_err(Error::file(&file))?;
     }
-    let failed =
-        |reason: String| Error::from(VolumeError::VolumeFailed { volume: volume.to_string(), reason });
-    let mut command = Command::new(GENISOIMAGE);
-    command.args([
-        "-quiet",
-        "-input-charset",
-        "utf-8",
-        "-joliet",
-        "-rational-rock",
-        "-volid",
-        label,
-        "-output",
-    ]);
-    let output = command.arg(iso).arg(&tree).stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let output = output.map_err(|error| {
-        failed(format!("cannot run {GENISOIMAGE}: {error}; is the package genisoimage installed?"))
-    })?;
-    if !output.status.success() {
-        return Err(failed(format!("{GENISOIMAGE}: {}", String::from_utf8_lossy(&output.stderr).trim())));
-    }
+    let options =
+        ["-quiet", "-input-charset", "utf-8", "-joliet", "-rational-rock", "-volid", label, "-output"];
+    let made = Program::new(GENISOIMAGE, "genisoimage")
+        .args(options)
+        .args([iso, &tree])
+        .deadline(NO_DEADLINE)
+        .run()
+        .await;
+    made.map_err(|error| VolumeError::VolumeFailed { volume: volume.to_string(), reason: error.into() })?;
     let padded = OpenOptions::new()
         .write(true)
         .open(iso)

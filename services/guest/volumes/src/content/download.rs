@@ -1,6 +1,6 @@
-//! A download: from curl, through a checksum and optional filters, into a partial file.
+//! A download: from a server, through a checksum and optional filters, into a partial file.
 
-use std::sync::Arc;
+use std::{io, process::Stdio, sync::Arc};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::future::join_all;
@@ -9,18 +9,18 @@ use quorate_formats::{
     guest::session::Denied,
     settings::excerpt,
 };
+use quorate_http::{Download, Fetch};
 use quorate_proto::guest::v1::{DownloadContentRequest, DownloadContentResponse, NewFile};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _},
-    process::{Child, ChildStderr, Command},
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    process::{Child, ChildStderr, ChildStdin, ChildStdout, Command},
     time::{Duration, Instant},
 };
 
 use super::{
     Authorize,
-    curl::{self, Curl, Fetch},
     incoming::{CHUNK_BYTES, Incoming, Verifier},
-    servers::Servers,
+    servers::{Servers, check_url},
 };
 use crate::{Contents, Error};
 
@@ -49,7 +49,9 @@ pub(super) struct Source<'a> {
 
 /// The body of a response.
 struct Body<'a> {
-    curl: Curl,
+    download: Download,
+    /// The length of the file in bytes; 0 if it is unknown.
+    total: u64,
     verifier: Verifier,
     volume: String,
     bytes: u64,
@@ -65,7 +67,7 @@ pub async fn download(
     report: Report<'_>,
     cancelled: impl Future<Output = ()>,
 ) -> Result<DownloadContentResponse, Error> {
-    curl::check_url(&request.url).map_err(|reason| Error::InvalidField { field: "url", reason })?;
+    check_url(&request.url).map_err(|reason| Error::InvalidField { field: "url", reason })?;
     let decompressor = decompressor(&request.compression)?;
     let new = request.file.unwrap_or_default();
     let servers = Servers::load(contents).await?;
@@ -99,9 +101,9 @@ pub(super) async fn store(
     let gone = incoming.failed(CANCELLED);
     let mut bytes = 0;
     let transfer = async {
-        let curl = Curl::start(&fetch).await.map_err(|reason| incoming.failed(reason))?;
-        let mut body =
-            Body { curl, verifier, volume: incoming.id().to_string(), bytes: 0, report, reported: None };
+        let download = fetch.start().await.map_err(|error| incoming.failed(error.to_string()))?;
+        let (total, volume) = (download.length(), incoming.id().to_string());
+        let mut body = Body { download, total, verifier, volume, bytes: 0, report, reported: None };
         match filters.split_first() {
             Some((first, rest)) => filter(&mut body, *first, rest, &mut incoming).await?,
             None => copy(&mut body, &mut incoming).await?,
@@ -129,11 +131,8 @@ fn decompressor(compression: &str) -> Result<Option<Filter>, Error> {
 }
 
 async fn copy(body: &mut Body<'_>, incoming: &mut Incoming) -> Result<(), Error> {
-    let mut is_first = true;
+    incoming.check_space(body.total).await?;
     while let Some(chunk) = body.next().await? {
-        if std::mem::take(&mut is_first) {
-            incoming.check_space(body.curl.length.get()).await?;
-        }
         incoming.write(chunk).await?;
     }
     Ok(())
@@ -148,10 +147,10 @@ async fn filter(
 ) -> Result<(), Error> {
     let (mut stages, mut pipes) = (Vec::new(), Vec::new());
     let mut spawn = |(program, action): Filter| {
-        let (child, input, output, errors) = curl::spawn_piped(
-            Command::new(program).arg(format!("--{action}")).arg("-c"),
-        )
-        .map_err(|error| incoming.failed(format!("cannot run {program}: {error}; is it installed?")))?;
+        let (child, input, output, errors) =
+            spawn_piped(Command::new(program).arg(format!("--{action}")).arg("-c")).map_err(|error| {
+                incoming.failed(format!("cannot run {program}: {error}; is it installed?"))
+            })?;
         stages.push(failure((program, action), child, errors));
         Ok::<_, Error>((input, output))
     };
@@ -169,22 +168,25 @@ async fn filter(
         }
         Ok::<_, Error>(true)
     };
-    let drain = async {
-        while let Some(chunk) =
-            read_chunk(&mut output, |_| ()).await.map_err(|error| incoming.failed(error.to_string()))?
-        {
-            incoming.write(chunk).await?;
-        }
-        Ok::<_, Error>(())
-    };
     let ends = async { Ok::<_, Error>(tokio::join!(join_all(pipes), join_all(stages))) };
-    let (has_read_all, (), (piped, failures)) = tokio::try_join!(feed, drain, ends)?;
+    let (has_read_all, (), (piped, failures)) = tokio::try_join!(feed, drain(output, incoming), ends)?;
     // A program that fails breaks the pipes of those before it.
     match failures.into_iter().flatten().next_back() {
         Some(failure) => Err(incoming.failed(failure)),
         None if has_read_all && !piped.contains(&false) => Ok(()),
         None => Err(incoming.failed(format!("{} did not read all of the data", first.0))),
     }
+}
+
+/// Starts a stage of a download with three pipes. Dropping the child kills it.
+pub(super) fn spawn_piped(
+    command: &mut Command,
+) -> io::Result<(Child, ChildStdin, ChildStdout, ChildStderr)> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.kill_on_drop(true).spawn()?;
+    let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
+    let ((input, output), errors) = pipes.expect("all three are pipes");
+    Ok((child, input, output, errors))
 }
 
 /// Waits for a filter, and returns its error.
@@ -199,37 +201,38 @@ async fn failure((program, action): Filter, mut child: Child, errors: ChildStder
 impl Body<'_> {
     /// The next chunk; `None` at the end of a complete body.
     async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        let count = |bytes: usize| {
-            self.bytes += bytes as u64;
+        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+        let failed = |error: quorate_http::Error| Error::TransferFailed {
+            volume: self.volume.clone(),
+            reason: error.to_string(),
+        };
+        while chunk.len() < CHUNK_BYTES
+            && let Some(part) = self.download.chunk().await.map_err(failed)?
+        {
+            self.bytes += part.len() as u64;
+            chunk.put(part);
             if self.reported.is_none_or(|last| last.elapsed() >= REPORT_INTERVAL) {
                 self.reported = Some(Instant::now());
-                (self.report)(self.bytes, self.curl.length.get());
+                (self.report)(self.bytes, self.total);
             }
-        };
-        let chunk = match read_chunk(&mut self.curl.body, count).await {
-            Ok(Some(chunk)) => Ok(Some(chunk)),
-            Ok(None) => self.curl.wait().await.map(|()| None),
-            Err(error) => Err(format!("cannot read from curl: {error}")),
-        };
-        let chunk = chunk.map_err(|reason| Error::TransferFailed { volume: self.volume.clone(), reason })?;
-        if let Some(chunk) = &chunk {
-            self.verifier.update(chunk.clone()).await;
         }
-        Ok(chunk)
+        if chunk.is_empty() {
+            return Ok(None);
+        }
+        let chunk = chunk.freeze();
+        self.verifier.update(chunk.clone()).await;
+        Ok(Some(chunk))
     }
 }
 
-/// Reads a full chunk, or the rest; `None` at the end. `count` gets the size of each read.
-pub(super) async fn read_chunk(
-    pipe: &mut (impl AsyncRead + Unpin),
-    mut count: impl FnMut(usize),
-) -> std::io::Result<Option<Bytes>> {
-    let mut chunk = BytesMut::with_capacity(CHUNK_BYTES).limit(CHUNK_BYTES);
-    while chunk.has_remaining_mut() {
-        match pipe.read_buf(&mut chunk).await? {
-            0 => break,
-            bytes => count(bytes),
+/// Writes all output of a program to the file, in full chunks.
+pub(super) async fn drain(mut pipe: ChildStdout, incoming: &mut Incoming) -> Result<(), Error> {
+    loop {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let read = (&mut pipe).take(CHUNK_BYTES as u64).read_to_end(&mut chunk).await;
+        if read.map_err(|error| incoming.failed(error.to_string()))? == 0 {
+            return Ok(());
         }
+        incoming.write(chunk.into()).await?;
     }
-    Ok(Some(chunk.into_inner().freeze()).filter(|chunk| !chunk.is_empty()))
 }

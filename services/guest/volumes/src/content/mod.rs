@@ -11,10 +11,8 @@
 //! | `query.rs` | the name and size of the file at a URL |
 //! | `catalog/` | the templates and cloud images that can be downloaded by name |
 //! | `servers.rs` | the proxy, the mirror and the trusted servers |
-//! | `curl.rs` | the process that fetches a URL |
 
 pub mod catalog;
-mod curl;
 mod delete;
 pub mod download;
 mod incoming;

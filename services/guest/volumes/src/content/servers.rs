@@ -3,14 +3,28 @@
 //! Only root can set them.
 
 use quorate_formats::{datacenter::DatacenterConfig, paths, syntax::text};
+use quorate_http::Fetch;
 
-use super::curl::{self, Fetch};
 use crate::{Contents, Error};
 
 /// The distributions' servers that have container templates.
 const TEMPLATE_SERVERS: [&str; 1] = ["https://cloud-images.ubuntu.com"];
 /// The entry of `template_servers` that adds the templates of the Linux Containers project to the catalog.
 pub(super) const LXC_TEMPLATES: &str = "https://images.linuxcontainers.org/images";
+/// The longest URL, in bytes.
+const URL_MAX: usize = 8 << 10;
+
+/// Returns the expected form if the text is no HTTP or HTTPS URL.
+pub(super) fn check_url(url: &str) -> Result<(), String> {
+    let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://")).unwrap_or_default();
+    let is_plain = !url.contains(|letter: char| letter.is_control() || letter.is_whitespace());
+    if rest.is_empty() || rest.starts_with('/') || !is_plain || url.len() > URL_MAX {
+        return Err(format!(
+            "expected http://HOST/PATH or https://HOST/PATH, without blanks and at most {URL_MAX} bytes"
+        ));
+    }
+    Ok(())
+}
 
 /// How this cluster reaches servers.
 pub(super) struct Servers {
@@ -34,14 +48,13 @@ impl Servers {
 
     /// A GET request that verifies certificates and stays with HTTPS.
     pub(super) fn fetch<'a>(&'a self, url: &'a str) -> Fetch<'a> {
-        Fetch { url, proxy: self.proxy.as_deref(), is_insecure: false, may_downgrade: false, is_head: false }
+        Fetch { url, proxy: self.proxy.as_deref(), is_insecure: false, may_downgrade: false }
     }
 
     /// The URL of the catalog's file `HOST/PATH`.
     pub(super) fn url(&self, location: &str) -> Result<String, Error> {
         let Some(mirror) = &self.mirror else { return Ok(format!("https://{location}")) };
-        curl::check_url(mirror)
-            .map_err(|reason| self.failed(location, &format!("invalid mirror: {reason}")))?;
+        check_url(mirror).map_err(|reason| self.failed(location, &format!("invalid mirror: {reason}")))?;
         Ok(format!("{}/{location}", mirror.trim_end_matches('/')))
     }
 
@@ -69,7 +82,7 @@ impl Servers {
         };
         let configured =
             text::list(self.trusted.as_deref().unwrap_or_default()).chain(self.mirror.as_deref());
-        let trusted = configured.chain(TEMPLATE_SERVERS).filter(|server| curl::check_url(server).is_ok());
+        let trusted = configured.chain(TEMPLATE_SERVERS).filter(|server| check_url(server).is_ok());
         let mut paths =
             trusted.filter_map(|server| url.strip_prefix(server.trim_end_matches('/'))?.strip_prefix('/'));
         // The directory listings of LXC's server escape the colon in a build's name.
@@ -80,6 +93,23 @@ impl Servers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_http_urls_are_accepted() {
+        for invalid in [
+            "",
+            "file:///a",
+            "ftp://host/a",
+            "-o/a",
+            "http://",
+            "http:///a",
+            "http://host/a\noutput = b",
+            "http://host/a b",
+        ] {
+            assert!(check_url(invalid).is_err(), "{invalid}");
+        }
+        assert_eq!(check_url("https://user:secret@host:8443/a.iso?b=[1]"), Ok(()));
+    }
 
     #[test]
     fn a_template_is_trusted_only_below_a_listed_url() {

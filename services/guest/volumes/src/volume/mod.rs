@@ -27,22 +27,18 @@ use std::{
     collections::BTreeMap,
     ops::ControlFlow,
     path::{Path, PathBuf},
-    process::Stdio,
     sync::{Arc, Weak},
 };
 
 use quorate_formats::guest::VolumeId;
+use quorate_program::{NO_DEADLINE, Program};
 use quorate_proto::guest::v1::Volume;
 use quorate_storage::{Image, Source, Transfer, Usage};
 use quorate_types::Vmid;
-use tokio::process::Command;
 use tonic::Status;
 
 use self::{activation::ActiveVolumes, locks::Probes, reserve::Creations};
 use crate::{Error, Journal, Node, OnlineStorage, Owners, Storages};
-
-/// The program that creates and changes images.
-const QEMU_IMG: &str = "qemu-img";
 
 /// The volumes that this node reaches.
 pub struct Volumes {
@@ -187,15 +183,12 @@ fn describe(storage: &OnlineStorage, volume: &VolumeId, usage: Usage) -> Volume 
     }
 }
 
-/// Runs `qemu-img` on a volume and returns its standard output.
-pub async fn run_qemu_img(volume: &VolumeId, command: &mut Command) -> Result<Vec<u8>, Error> {
-    let failed = |reason: String| Error::VolumeFailed { volume: volume.to_string(), reason };
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let output = output.map_err(|error| {
-        failed(format!("cannot run {QEMU_IMG}: {error}; is the package qemu-utils installed?"))
-    })?;
-    if output.status.success() {
-        return Ok(output.stdout);
-    }
-    Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+/// Converts the raw image `from` into `to`, which has the format of `volume`, with further `options` of `qemu-img convert`.
+pub async fn convert_raw(volume: &VolumeId, options: &[&str], from: &Path, to: &Path) -> Result<(), Error> {
+    let convert =
+        Program::new("qemu-img", "qemu-utils").args(["convert", "-f", "raw", "-O", volume.format().name()]);
+    let converted = convert.args(options).args([from, to]).deadline(NO_DEADLINE).run().await;
+    converted
+        .map(drop)
+        .map_err(|error| Error::VolumeFailed { volume: volume.to_string(), reason: error.into() })
 }

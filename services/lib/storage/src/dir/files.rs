@@ -6,7 +6,6 @@ use std::{
     io,
     os::unix::fs::PermissionsExt as _,
     path::Path,
-    process::{Command, Stdio},
 };
 
 use nix::{
@@ -14,6 +13,7 @@ use nix::{
     libc,
 };
 use quorate_formats::guest::{VolumeId, takeover, volume::Format};
+use quorate_program::Program;
 use quorate_types::Vmid;
 
 use super::{
@@ -131,7 +131,7 @@ impl Directory {
         let is_denied = removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
         if is_denied && volume.is_base() {
             // Proxmox VE makes base images immutable. If this fails, the second attempt reports the denial.
-            let _ = Command::new("chattr").arg("-i").arg(&path).stdin(Stdio::null()).output();
+            let _ = Program::new("chattr", "e2fsprogs").arg("-i").arg(&path).run_blocking();
             removed = fs::remove_file(&path);
         }
         match removed {

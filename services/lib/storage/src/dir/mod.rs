@@ -181,7 +181,8 @@ impl Plugin for Directory {
             (format, preallocation) => {
                 let mut command = qemu_img::command(&["create", "-q", "-f", format.name()]);
                 command.args(preallocation.into_iter().flat_map(|option| ["-o", option]));
-                qemu_img::run(volume, command.arg(path).arg(bytes.to_string())).map(drop)
+                command.arg(path).arg(bytes.to_string());
+                qemu_img::run(volume, command).map(drop)
             }
         })
     }
@@ -209,7 +210,8 @@ impl Plugin for Directory {
             Format::Raw | Format::Subvol => files::set_length(&image.path, bytes),
             Format::Qcow2 => {
                 let mut command = qemu_img::command(&["resize", "-q", "-f", "qcow2"]);
-                qemu_img::run(volume, command.arg(image.path).arg(bytes.to_string())).map(drop)
+                command.arg(image.path).arg(bytes.to_string());
+                qemu_img::run(volume, command).map(drop)
             }
         }
     }
@@ -225,13 +227,14 @@ impl Plugin for Directory {
         };
         // `qemu-img snapshot` has no `-f`, and would probe the format of a plain path.
         let image = format!("driver=qcow2,file.driver=file,file.filename={}", escape_path(&path));
-        qemu_img::run(volume, &mut qemu_img::command(&["snapshot", "--image-opts", action, &name, &image]))
+        qemu_img::run(volume, qemu_img::command(&["snapshot", "--image-opts", action, &name, &image]))
             .map(drop)
     }
 
     fn snapshots(&self, volume: &VolumeId) -> Result<Vec<String>, Error> {
         let mut command = qemu_img::command(&["info", "--output=json", "-U", "-f", volume.format().name()]);
-        let info = qemu_img::query(volume, command.arg(self.open(volume)?.path))?;
+        command.arg(self.open(volume)?.path);
+        let info = qemu_img::query(volume, command)?;
         let snapshots = info["snapshots"].as_array().into_iter().flatten();
         Ok(snapshots.filter_map(|snapshot| Some(snapshot["name"].as_str()?.to_owned())).collect())
     }
@@ -250,7 +253,8 @@ impl Plugin for Directory {
             let backing = format!("../{}", base.name());
             let mut command = qemu_img::command(&["create", "-q", "-f", "qcow2", "-o", OVERLAY_OPTIONS]);
             command.args(["-u", "-F", base.format().name(), "-b", &backing]);
-            qemu_img::run(volume, command.arg(path).arg(bytes.to_string()))?;
+            command.arg(path).arg(bytes.to_string());
+            qemu_img::run(volume, command)?;
             // The name leads elsewhere if a guest's directory is a symbolic link.
             self.open(volume).map(drop)
         })?;

@@ -7,10 +7,11 @@ pub(crate) mod smart;
 
 use futures_util::future::join_all;
 use quorate_daemon::Root;
+use quorate_program::Program;
 use quorate_proto::system::v1::{HostDisk, ListDisksRequest};
 use serde_json::Value;
 
-use crate::{Error, Result, tool::Tool};
+use crate::{Error, Result};
 
 const COLUMNS: &str = "--output=NAME,TYPE,SIZE,ROTA,TRAN,VENDOR,MODEL,SERIAL,WWN,FSTYPE,PTTYPE,MOUNTPOINT";
 /// Devices that lsblk calls disks, but that are volumes, memory or floppies.
@@ -20,7 +21,7 @@ const BATCH: usize = 16;
 
 pub(crate) async fn list(root: &Root, request: ListDisksRequest) -> Result<Vec<HostDisk>> {
     let json =
-        Tool::new("lsblk", "util-linux").args(["--json", "--bytes", "--paths", COLUMNS]).text().await?;
+        Program::new("lsblk", "util-linux").args(["--json", "--bytes", "--paths", COLUMNS]).run().await?;
     let mut disks = parse(&json).ok_or_else(|| Error::Failed("lsblk printed no list of devices".into()))?;
     disks.retain(|disk| request.include_partitions || disk.parent.is_empty());
     for batch in disks.chunks_mut(BATCH) {

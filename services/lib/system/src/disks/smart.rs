@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use quorate_daemon::Root;
+use quorate_program::Program;
 use quorate_proto::system::v1::{Smart, SmartAttribute, SmartHealth};
 use serde_json::Value;
 
 use super::{is_named, items, text};
-use crate::{owns_host, tool::Tool};
+use crate::owns_host;
 
 /// ATA attributes whose normalized value is the remaining endurance.
 const LIFE_LEFT: [&str; 4] =
@@ -50,7 +51,7 @@ async fn run(root: &Root, path: &str, options: &[&str]) -> Smart {
             "the node runs below --root, which has no usr/sbin/smartctl",
         );
     };
-    let mut smartctl = Tool::new(program, "smartmontools").args(options).args([
+    let smartctl = Program::new(program, "smartmontools").args(options).args([
         "--json",
         "--nocheck=standby",
         "--info",
@@ -59,12 +60,11 @@ async fn run(root: &Root, path: &str, options: &[&str]) -> Smart {
         path,
     ]);
     // The exit status is also nonzero for a failing disk.
-    let cause = match smartctl.run(usize::MAX).await {
+    let cause = match smartctl.output().await {
         Ok(output) => match serde_json::from_str::<Value>(&output.stdout) {
             Ok(json) => return parse(&json),
-            Err(error) => output
-                .failure
-                .map_or(format!("smartctl printed invalid JSON: {error}"), |failure| failure.to_string()),
+            Err(error) if output.status.success() => format!("smartctl printed invalid JSON: {error}"),
+            Err(_) => output.message(),
         },
         Err(error) => error.to_string(),
     };

@@ -1,10 +1,11 @@
 //! Reads systemd's journal. Source: journalctl(1), and its JSON format.
 
+use quorate_program::Program;
 use quorate_proto::system::v1::{JournalEntry, ReadJournalRequest, ReadJournalResponse};
 use serde_json::Value;
 
 use super::{cursor, seconds, shortened, timestamp};
-use crate::{Error, Result, tool::Tool};
+use crate::{Error, Result};
 
 /// `--lines` and `--after-cursor` are not used: their meaning in combination with filters depends on the version.
 pub(super) async fn read(
@@ -13,7 +14,7 @@ pub(super) async fn read(
     filters: &[&str],
 ) -> Result<ReadJournalResponse> {
     let start = cursor(request).cloned();
-    let mut journalctl = Tool::new("journalctl", "systemd")
+    let journalctl = Program::new("journalctl", "systemd")
         .args([
             "--no-pager",
             "--all",
@@ -27,14 +28,14 @@ pub(super) async fn read(
         .args(request.since.map(|time| format!("--since=@{}", time.seconds.max(0))))
         .args(request.until.map(|time| format!("--until=@{}.999999", time.seconds.max(0))));
     // One more for the entry at the cursor, and one to tell whether the limit leaves any out.
-    let output = journalctl.run(limit + 2).await?;
+    let output = journalctl.first_lines(limit + 2).output().await?;
     // With `--grep`, journalctl fails without a message if nothing matches.
     let is_unmatched = !filters.is_empty() && output.stdout.is_empty() && output.stderr.is_empty();
-    if let Some(failure) = output.failure.filter(|_| !is_unmatched) {
-        return Err(failure);
+    if !output.status.success() && !is_unmatched {
+        return Err(Error::Failed(output.message()));
     }
     if output.stdout.is_empty() && output.stderr.contains("No journal files") {
-        return Err(Error::Failed(format!("cannot read the journal: {}", output.stderr)));
+        return Err(Error::Failed(format!("cannot read the journal: {}", output.stderr.trim())));
     }
     let (text, truncated) = (output.stdout, output.is_cut);
     let entries =

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use quorate_daemon::Root;
+use quorate_program::Program;
 use quorate_proto::system::v1::{HostDisk, ListDisksRequest, ReadJournalRequest};
 
 use super::{Source, allow, source};
@@ -10,7 +11,6 @@ use crate::{
     Error, Result, disks, has_units,
     journal::{self, files},
     services,
-    tool::Tool,
 };
 
 /// Section, package and command. None prints command lines of processes, or mount options.
@@ -42,7 +42,8 @@ pub(super) fn sources(root: &Root) -> Vec<Source<'_>> {
     sources.extend(FILES.map(|path| source(&path[1..], read(path.into()))));
     sources.extend(COMMANDS.map(|(name, package, line)| {
         let words: Vec<_> = line.split(' ').collect();
-        source(name, Tool::new(words[0], package).args(&words[1..]).text())
+        let program = Program::new(words[0], package).args(&words[1..]);
+        source(name, async { Ok(program.run().await?) })
     }));
     sources
 }
@@ -62,7 +63,7 @@ async fn read(path: PathBuf) -> Result<String> {
 
 async fn packages() -> Result<String> {
     let format = "--showformat=${Package} ${Version} ${db:Status-Status}\n";
-    let all = Tool::new("dpkg-query", "dpkg").args(["--show", format]).text().await?;
+    let all = Program::new("dpkg-query", "dpkg").args(["--show", format]).run().await?;
     Ok(all
         .split_inclusive('\n')
         .filter(|line| PACKAGES.split(' ').any(|name| line.starts_with(name)))

@@ -17,8 +17,7 @@ use super::{fetch, images::DEBIAN_SERVER};
 use crate::{
     Contents, Error,
     content::{
-        curl,
-        download::{CANCELLED, Report, read_chunk},
+        download::{CANCELLED, Report, drain, spawn_piped},
         incoming::Incoming,
         servers::Servers,
     },
@@ -83,18 +82,14 @@ async fn build(
     command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("SPACE_MIB", SPACE_MIB.to_string());
     command.env("SUITE", suite).env("SERVER", &url);
     if let Some(proxy) = servers.fetch(&url).proxy {
-        // Unlike curl, apt needs the scheme.
+        // apt needs the scheme.
         let proxy = if proxy.contains("://") { proxy.to_owned() } else { format!("http://{proxy}") };
         command.env("http_proxy", &proxy).env("https_proxy", &proxy);
     }
-    let (mut child, _, mut archive, messages) = curl::spawn_piped(&mut command)
-        .map_err(|error| incoming.failed(format!("cannot run setpriv: {error}")))?;
+    let (mut child, _, archive, messages) =
+        spawn_piped(&mut command).map_err(|error| incoming.failed(format!("cannot run setpriv: {error}")))?;
     let copy = async {
-        while let Some(chunk) =
-            read_chunk(&mut archive, |_| ()).await.map_err(|error| incoming.failed(error.to_string()))?
-        {
-            incoming.write(chunk).await?;
-        }
+        drain(archive, incoming).await?;
         child.wait().await.map_err(|error| incoming.failed(error.to_string()))
     };
     let (exit, cause): (ExitStatus, _) =

@@ -16,7 +16,7 @@ use quorate_proto::guest::v1::{
 
 use self::images::{Image, LXC_INDEX};
 use super::{
-    curl, describe_file,
+    describe_file,
     download::{self, Report, Source, XZ_TO_ZSTD},
     servers::{LXC_TEMPLATES, Servers},
 };
@@ -71,7 +71,7 @@ async fn update_from(contents: &Contents, servers: &Servers) -> Result<Vec<Image
 /// Fetches a list. Only TLS authenticates it, so no redirect may leave HTTPS.
 async fn fetch(contents: &Contents, servers: &Servers, location: &str) -> Result<String, Error> {
     let (_slot, url) = (contents.admit()?, servers.url(location)?);
-    curl::text(&servers.fetch(&url)).await.map_err(|reason| servers.failed(location, &reason))
+    servers.fetch(&url).text().await.map_err(|error| servers.failed(location, &error.to_string()))
 }
 
 /// Stores the newest build of an image, unless `cancelled` completes first.
@@ -131,7 +131,7 @@ pub async fn download(
     let url = servers.url(&location)?;
     let source = Source {
         // Some servers redirect to mirrors without TLS, which the checksum makes safe.
-        fetch: curl::Fetch { may_downgrade: true, ..servers.fetch(&url) },
+        fetch: quorate_http::Fetch { may_downgrade: true, ..servers.fetch(&url) },
         filters: if name.ends_with(".zst") { XZ_TO_ZSTD } else { &[] },
     };
     (new.checksum_algorithm, new.checksum) = (algorithm.to_owned(), checksum);
