@@ -49,7 +49,7 @@ pub(crate) fn unsuspendable(
     causes
 }
 
-/// The VMIDs of the guests that do not rely on the watchdog, by the protection of their volumes.
+/// The VMIDs of the guests by the protection of their volumes. One that relies on the watchdog is listed only during its start.
 pub(crate) fn protection(
     guests: &BTreeMap<Sid, Guest>,
     has_watchdog: bool,
@@ -80,8 +80,8 @@ pub(crate) fn unprotected(
     is_held: impl Fn(Sid) -> bool,
 ) -> BTreeSet<Sid> {
     let running = guests.iter().filter_map(|(sid, guest)| match guest.protection {
-        // The watchdog covers a container from its guard on, and so not the mounts of its start.
-        _ if has_watchdog && guest.process.is_some() => None,
+        // The watchdog also covers the mounts of a start, which precede the process.
+        _ if has_watchdog => None,
         Some(MountProtection::Missing) => Some(*sid),
         // guestd reports nothing while a container's guard is being replaced.
         Some(MountProtection::Unchecked) | None if sid.is_container() && earlier.contains(sid) => Some(*sid),

@@ -14,7 +14,7 @@ use quorate_types::GuestKind;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// A guest that has a process, or whose start needs an exemption.
+/// A guest that has a process, or whose start needs the watchdog or an exemption.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Guest {
     /// `None` during that start.
@@ -88,7 +88,7 @@ mod tests {
     use crate::fencing::unprotected;
 
     #[test]
-    fn a_container_is_exempt_before_it_has_a_process_only_while_its_start_reports_a_risk() {
+    fn a_starting_container_is_exempt_only_if_it_reports_a_risk_and_the_node_has_no_watchdog() {
         let mut guests = BTreeMap::new();
         for (protection, is_exempt) in [
             (api::MountProtection::Enabled, false),
@@ -103,7 +103,7 @@ mod tests {
             assert!(guests.values().all(|guest| guest.process.is_none()));
             for has_watchdog in [false, true] {
                 let exempt = unprotected(&guests, has_watchdog, &BTreeSet::new(), |_| false);
-                assert_eq!(exempt.len(), usize::from(is_exempt), "{protection:?}");
+                assert_eq!(exempt.len(), usize::from(is_exempt && !has_watchdog), "{protection:?}");
             }
         }
     }

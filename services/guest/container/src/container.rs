@@ -19,7 +19,7 @@ use quorate_types::Vmid;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::{error::Error, guard, launch, loop_device, stage};
+use crate::{error::Error, guard, launch, loop_device, mount_guard, stage};
 
 /// The file with `RunState` in a container's run directory.
 pub const RUN_STATE_FILE: &str = "container.json";
@@ -62,6 +62,7 @@ impl RunState {
 
     /// Waits until its images are no longer mounted.
     pub(crate) async fn wait_until_unmounted(&self, vmid: Vmid, directory: &Path) {
+        loop_device::wait_while(vmid, &self.image, || mount_guard::is_mounting(vmid, directory)).await;
         // HA may have started it elsewhere, and nodes that share a host also share its loop devices.
         if let Some(volumes) = run_dir::retry_read(directory, || Volumes::load(directory)).await {
             return loop_device::wait_while(vmid, &self.image, || volumes.is_in_use()).await;

@@ -61,7 +61,7 @@ pub enum Error {
         /// The node that has taken the lock.
         node: String,
     },
-    /// The HA lease does not record the exemption that a container needs for its start.
+    /// The HA lease neither exempts a guest that is at risk of late writes, nor has its takeover wait for the watchdog.
     #[error(
         "guest {vmid} cannot use its volumes until this node's HA lease exempts it, because {cause}; see 'ha-manager status'"
     )]

@@ -2,12 +2,12 @@
 //!
 //! The guard needs LXC's monitor, which exists only once the start is under way. So a hook holds the start back until guestd has
 //! armed the guard. If guestd stops or dies before that, the hook fails, and the container never runs unguarded.
+//! [`MountGuard`](crate::mount_guard::MountGuard) covers the mounts, which come before the monitor.
 
 use std::{
     fs,
-    os::unix::{fs::FileExt as _, process::CommandExt as _},
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
@@ -17,12 +17,12 @@ use guestd_host::{
     guard::{check_lease, find_guard},
 };
 use guestd_volumes::{Node, Storages};
-use quorate_daemon::Root;
 use quorate_formats::{
     guest::{container::Mount, runtime::RuntimeFiles},
     storage::StorageConfig,
 };
 use quorate_lxc::{ContainerFiles, Processes, Volumes};
+use quorate_program::Program;
 use quorate_types::Vmid;
 
 use crate::{
@@ -65,31 +65,6 @@ pub(crate) fn install_hook(directory: &Path) -> Result<String, Error> {
     Ok(format!("lxc.hook.pre-start = sh {}\n", shell_word(&path.to_string_lossy())))
 }
 
-/// The step before each mount of a start, which has an `epoch` under HA. A mount replays the journal, no guard exists yet, and
-/// the previous mount may have outlasted the lease. The volumes with the keys in `shared` also get multiple mount protection.
-pub(crate) fn before_mount(
-    root: Root,
-    vmid: Vmid,
-    epoch: Option<u64>,
-    shared: Vec<String>,
-) -> impl Fn(&Mount, &Path) -> Result<(), Error> + Send + 'static {
-    move |mount: &Mount, device: &Path| {
-        let Some(epoch) = epoch else { return Ok(()) };
-        if shared.contains(&mount.key) {
-            check_lease(&root, vmid, epoch)?;
-            if let Err(reason) = enable_mmp(device) {
-                tracing::warn!(
-                    vmid = vmid.get(),
-                    key = %mount.key,
-                    %reason,
-                    "cannot enable multiple mount protection"
-                );
-            }
-        }
-        check_lease(&root, vmid, epoch).map_err(Error::from)
-    }
-}
-
 /// The keys of the writable ext4 volumes that another node could mount.
 pub(crate) fn shared_volumes(storages: &StorageConfig, located: &[Located]) -> Vec<String> {
     let is_shared = |mount: &Mount| {
@@ -101,7 +76,7 @@ pub(crate) fn shared_volumes(storages: &StorageConfig, located: &[Located]) -> V
 }
 
 /// Enables multiple mount protection on a file system that lacks it. Source: `Documentation/filesystems/ext4/super.rst` of Linux.
-fn enable_mmp(device: &Path) -> Result<(), String> {
+pub(crate) fn enable_mmp(device: &Path, tune2fs: Program) -> Result<(), String> {
     /// `s_magic`, and an `s_state` of "cleanly unmounted" without errors.
     const CLEAN_EXT4: u32 = 0x0001_ef53;
 
@@ -116,7 +91,8 @@ fn enable_mmp(device: &Path) -> Result<(), String> {
         return Err("it has errors or was not unmounted cleanly; the next start retries".to_owned());
     }
     // tune2fs writes a bitmap and its checksum separately, so it must outlive a start that is abandoned.
-    stage::run(Command::new("tune2fs").args(["-O", "mmp"]).arg(device).process_group(0)).map(drop)
+    tune2fs.args(["-O", "mmp"]).arg(device).in_own_group().run_blocking()?;
+    Ok(())
 }
 
 /// Whether an image is mounted, or was not unmounted cleanly.
@@ -174,8 +150,12 @@ async fn arm(node: &Node, vmid: Vmid, run_state: &RunState, epoch: u64) -> Resul
         };
         Volumes::record(&directory, &points).map_err(failed)?;
     }
-    guestd_host::guard::arm(&node.root, vmid, &directory, epoch).await?;
     let path = directory.join(ARMED);
+    // The first guard needs a lease, even if the start has recorded its epoch before the mounts.
+    if !path.exists() {
+        check_lease(&node.root, vmid, epoch)?;
+    }
+    guestd_host::guard::arm(&node.root, vmid, &directory, epoch).await?;
     fs::write(&path, "").map_err(Error::file(path))
 }
 
@@ -246,7 +226,7 @@ pub(crate) async fn mounted_elsewhere(storages: &Storages, run_state: &RunState)
 }
 
 /// Source: `Documentation/filesystems/ext4/{super,mmp}.rst` of Linux.
-fn has_mount_mark(image: &Path) -> std::io::Result<bool> {
+pub(crate) fn has_mount_mark(image: &Path) -> std::io::Result<bool> {
     const MMP_MAGIC: u32 = 0x004d_4d50;
     const MMP_CLEAN: u32 = 0xff4d_4d50;
 
@@ -259,38 +239,11 @@ fn has_mount_mark(image: &Path) -> std::io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_daemon::clock::since_boot;
-    use quorate_formats::ha::LocalLease;
+    use std::process::Command;
 
     use super::*;
 
     const LINE: &str = "nas:100/vm-100-disk-0.raw";
-
-    fn vmid() -> Vmid {
-        Vmid::try_from(100).unwrap()
-    }
-
-    /// Writes a lease of epoch 1 that ends after `seconds`.
-    fn write_lease(root: &Root, seconds: u64) {
-        let until = since_boot() + Duration::from_secs(seconds);
-        let lease = LocalLease { until, epoch: 1, guarded: [vmid().into()].into(), ..LocalLease::default() };
-        fs::create_dir_all(root.run_dir()).unwrap();
-        fs::write(root.run_dir().join(LocalLease::FILE), lease.print()).unwrap();
-    }
-
-    #[test]
-    fn no_further_volume_is_mounted_once_the_lease_has_ended() {
-        let directory = tempfile::tempdir().unwrap();
-        let (root, mount) = (Root::new(directory.path()), Mount::parse("rootfs", LINE).unwrap());
-        let [guarded, unguarded] =
-            [Some(1), None].map(|epoch| before_mount(root.clone(), vmid(), epoch, Vec::new()));
-        write_lease(&root, 100);
-        guarded(&mount, directory.path()).unwrap();
-
-        write_lease(&root, 0);
-        assert!(matches!(guarded(&mount, directory.path()), Err(Error::Host(HostError::HaNoLease(100)))));
-        unguarded(&mount, directory.path()).unwrap();
-    }
 
     #[test]
     fn only_writable_volumes_on_shared_storages_need_protection() {
@@ -305,31 +258,6 @@ mod tests {
         ]
         .map(|(key, line)| Located { mount: Mount::parse(key, line).unwrap(), path: PathBuf::new() });
         assert_eq!(shared_volumes(&StorageConfig::parse(storages).unwrap(), &located), ["rootfs", "mp4"]);
-    }
-
-    #[test]
-    fn only_a_clean_volume_gets_protection_and_any_is_mounted() {
-        let directory = tempfile::tempdir().unwrap();
-        let (root, mount) = (Root::new(directory.path()), Mount::parse("rootfs", LINE).unwrap());
-        let step = before_mount(root.clone(), vmid(), Some(1), vec!["rootfs".to_owned()]);
-        let image = directory.path().join("disk.raw");
-        for (change, is_protected) in
-            [("feature needs_recovery", false), ("ssv state 3", false), ("stats", true)]
-        {
-            let mut format = Command::new("mkfs.ext4");
-            if stage::run(format.args(["-q", "-F"]).arg(&image).arg("4M")).is_err() {
-                return test_support::skip::not_tested("mkfs.ext4 is not on the PATH");
-            }
-            stage::run(Command::new("debugfs").args(["-w", "-R", change]).arg(&image)).unwrap();
-            let before = fs::read(&image).unwrap();
-            write_lease(&root, 100);
-            step(&mount, &image).unwrap();
-            let summary = stage::run(Command::new("dumpe2fs").arg("-h").arg(&image)).unwrap();
-            assert_eq!(summary.contains("MMP block number"), is_protected, "{change}");
-            assert_eq!(fs::read(&image).unwrap() != before, is_protected, "{change}");
-        }
-        assert!(!has_mount_mark(&image).unwrap(), "its first mount would be delayed");
-        stage::run(Command::new("e2fsck").arg("-fn").arg(&image)).unwrap();
     }
 
     #[test]

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_program::Program;
 use quorate_proto::guest::v1::ContainerInterface;
 use serde_json::Value;
-use tokio::process::Command;
 
 use crate::{Container, error::Error};
 
@@ -13,9 +13,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 impl Container {
     /// The PID of a container's init process. It has none while it stops or reboots.
     pub(crate) async fn init_pid(&self) -> Result<Option<u32>, String> {
-        let mut info = Command::new("lxc-info");
-        let pid =
-            output(info.args(["-p", "-H", "-n", &self.vmid.to_string(), "-P"]).arg(&self.lxc_path)).await?;
+        let info = Program::new("lxc-info", "lxc").args(["-p", "-H", "-n", &self.vmid.to_string(), "-P"]);
+        let pid = info.arg(&self.lxc_path).run().await?;
         Ok(pid.trim().parse().ok())
     }
 
@@ -23,11 +22,8 @@ impl Container {
     pub async fn interfaces(&self) -> Result<Vec<ContainerInterface>, Error> {
         let listed = async {
             let Some(pid) = self.init_pid().await? else { return Ok(Vec::new()) };
-            let mut list = Command::new("nsenter");
-            parse(
-                &output(list.arg(format!("--target={pid}")).args(["--net", "ip", "-json", "address"]))
-                    .await?,
-            )
+            let enter = Program::new("nsenter", "util-linux").arg(format!("--target={pid}"));
+            parse(&enter.args(["--net", "ip", "-json", "address"]).run().await?)
         };
         let listed =
             tokio::time::timeout(TIMEOUT, listed).await.unwrap_or_else(|_| Err("timed out".to_owned()));
@@ -36,14 +32,6 @@ impl Container {
             reason: format!("cannot list its interfaces: {why}"),
         })
     }
-}
-
-async fn output(command: &mut Command) -> Result<String, String> {
-    let output = command.kill_on_drop(true).output().await.map_err(|error| error.to_string())?;
-    if !output.status.success() {
-        return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 fn parse(json: &str) -> Result<Vec<ContainerInterface>, String> {

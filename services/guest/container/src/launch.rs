@@ -36,7 +36,9 @@ use crate::{
     container::{RunState, load_run_state, save_run_state},
     devices,
     error::Error,
-    guard, image_lock, late_writes, mknod, network,
+    guard, image_lock, late_writes, mknod,
+    mount_guard::MountGuard,
+    network,
     stage::{self, Located, Stage},
     suspension,
 };
@@ -101,12 +103,12 @@ fn available_cpus(has_cgroup1: bool) -> Vec<usize> {
 }
 
 /// Starts a container by its [`plan`], under a guard if it has the epoch of an HA lease. Also returns the problems of its set-up.
-/// Under HA, nothing is mounted before `admit` has accepted the start's risk of late writes. It returns whether the start relies on an exemption, which must last
-/// for as long as a mount hangs. `late_writer` is a fenced node that relies on its image locks.
+/// Under HA, nothing is mounted before `admit` has accepted the start's risk of late writes. `late_writer` is a fenced node that
+/// relies on its image locks.
 ///
 /// # Errors
 /// [`Error`]; nothing is left of it then.
-pub async fn launch<F: Future<Output = Result<bool, Error>>>(
+pub async fn launch<F: Future<Output = Result<(), Error>>>(
     containers: &Containers,
     vmid: Vmid,
     config: &VmConfig,
@@ -122,10 +124,7 @@ pub async fn launch<F: Future<Output = Result<bool, Error>>>(
     if container::emulates_mknod(config) {
         containers.mknod.start(node)?;
     }
-    let shared = match guard_epoch {
-        Some(_) => guard::shared_volumes(&storages.storage_config().await?, &located),
-        None => Vec::new(),
-    };
+    let shared = guard::shared_volumes(&storages.storage_config().await?, &located);
     let mut lockings = image_lock::plan(storages, &located).await?;
     if guard_epoch.is_none() {
         lockings.values_mut().for_each(image_lock::Locking::forgo_if_losable);
@@ -140,7 +139,9 @@ pub async fn launch<F: Future<Output = Result<bool, Error>>>(
     {
         return Err(Error::UnseenLock { vmid: vmid.get(), key, node: writer.to_owned() });
     }
-    let is_exempt = guard_epoch.is_some() && admit(risks.first().cloned()).await?;
+    let risk = risks.first().filter(|_| guard_epoch.is_some()).cloned();
+    let is_at_risk = risk.is_some();
+    admit(risk).await?;
     let exclusive = located.iter().filter(|one| one.is_exclusive());
     let run_state = RunState {
         started: now(),
@@ -177,8 +178,10 @@ pub async fn launch<F: Future<Output = Result<bool, Error>>>(
             guard_epoch.map_or(Ok(()), |epoch| check_lease(&root, vmid, epoch))?;
             boot(stage, &config, &defaults, host, &lxc_path, guard_epoch.is_some())
         };
-        let before_mount = guard::before_mount(node.root.clone(), vmid, guard_epoch, shared);
-        let entered = stage::enter(storages, vmid, &located, lockings, ids, before_mount, work);
+        // This task keeps it until the container has its guard.
+        let new_guard = |epoch| MountGuard::new(&node.root, (vmid, &directory), epoch, shared, is_at_risk);
+        let mount_guard = guard_epoch.map(new_guard).transpose()?.map(Arc::new);
+        let entered = stage::enter(storages, vmid, &located, lockings, ids, mount_guard.clone(), work);
         match guard_epoch {
             Some(epoch) => guard::start_guarded(node, vmid, &run_state, epoch, entered).await,
             None => entered.await,
@@ -189,7 +192,7 @@ pub async fn launch<F: Future<Output = Result<bool, Error>>>(
         let watched = storages.watch_storages(stage::storages_of(&located), &mut starting).await;
         match watched {
             Ok(started) => started,
-            Err(hung) if !is_exempt && claim.take() => {
+            Err(hung) if !is_at_risk && claim.take() => {
                 run_dir::clean(&directory);
                 return Err(hung.into());
             }

@@ -20,6 +20,7 @@
 //! | `network.rs`, `interfaces.rs` | veth devices on bridges; the interfaces inside a container |
 //! | `attach.rs` | commands and consoles |
 //! | `guard.rs`, `suspension.rs` | the HA guard, and fencing; which containers it may suspend |
+//! | `mount_guard.rs` | fencing the mounts of a start, which precede the guard |
 
 pub mod attach;
 mod container;
@@ -35,6 +36,7 @@ mod late_writes;
 pub mod launch;
 pub mod loop_device;
 pub mod mknod;
+mod mount_guard;
 mod network;
 pub mod root_fs;
 pub mod stage;

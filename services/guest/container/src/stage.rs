@@ -15,6 +15,7 @@ use std::{
     },
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::Arc,
 };
 
 use guest_core::container::IdMap;
@@ -33,12 +34,14 @@ use quorate_formats::guest::{
     container::{Mount, ROOTFS, Source},
     volume::Format,
 };
+use quorate_program::{NO_DEADLINE, Program};
 use quorate_types::Vmid;
 
 use crate::{
     error::Error,
     image_lock::{self, Lockings},
     loop_device::{self, LoopDevice},
+    mount_guard::MountGuard,
     root_fs::Directory,
     staging::Staging,
     volumes::volume_failed,
@@ -116,7 +119,7 @@ pub async fn with_mounted<T: Send + 'static, E: From<Error> + Send + 'static>(
     check_unused(storages, vmid, located).await?;
     let lockings = image_lock::plan(storages, located).await?;
     let mounted = async {
-        let result = enter(storages, vmid, located, lockings, ids, |_, _| Ok(()), work).await;
+        let result = enter(storages, vmid, located, lockings, ids, None, work).await;
         for one in located {
             if one.is_exclusive() {
                 loop_device::wait_until_detached(vmid, &one.path).await;
@@ -172,16 +175,16 @@ pub(crate) async fn check_writable(
 /// Runs `work` with these file systems mounted. They stay mounted for as long as a process that it has started runs.
 /// Dropping the future before all are mounted releases those that respond, and `work` does not run.
 ///
-/// `before_mount` gets each line with its device or directory immediately before that is mounted, and can reject it.
+/// A start under HA has a `guard`, which can reject or end each mount.
 ///
-/// Neither may use tokio's blocking pool: a new thread of the pool would inherit the namespace.
+/// `work` must not use tokio's blocking pool: a new thread of the pool would inherit the namespace.
 pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     storages: &Storages,
     vmid: Vmid,
     located: &[Located],
     lockings: Lockings,
     ids: IdMap,
-    before_mount: impl Fn(&Mount, &Path) -> Result<(), Error> + Send + 'static,
+    guard: Option<Arc<MountGuard>>,
     work: impl FnOnce(&Stage) -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
     let mounts = located.iter().map(|one| one.mount.clone()).collect();
@@ -192,7 +195,8 @@ pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     let (done, result) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("mounts-{vmid}")).spawn(move || {
         let _entered = (runtime.enter(), span.enter());
-        let mounted = stage.mount_all(&located, &lockings, &staging, before_mount).and(staging.finish());
+        let mounted = stage.mount_all(&located, &lockings, &staging, guard.as_deref()).and(staging.finish());
+        drop(guard);
         let _ = done.send(mounted.map_err(E::from).and_then(|()| work(&stage)));
     });
     let failed = Error::container(vmid, ROOTFS);
@@ -241,7 +245,7 @@ impl Stage {
         located: &[Located],
         lockings: &Lockings,
         staging: &Staging,
-        before_mount: impl Fn(&Mount, &Path) -> Result<(), Error>,
+        guard: Option<&MountGuard>,
     ) -> Result<(), Error> {
         // Before the namespace exists: the kernel then keeps reporting each image under its path on the host.
         for one in located {
@@ -259,12 +263,12 @@ impl Stage {
         staging.update(|held| held.namespace = Some(namespace))?;
         crate::users::admit(&self.directory, &self.ids)
             .map_err(Error::container(self.vmid, "unprivileged"))?;
-        for Located { mount, path } in located {
+        for one @ Located { mount, path } in located {
             let alone = volume_directory(&self.directory, &mount.key);
             let device = staging.update(|held| held.devices.remove(&mount.key))?;
             let source = device.as_ref().map_or(path.as_path(), LoopDevice::path);
-            before_mount(mount, source)?;
-            mount_alone(mount, source, &alone).map_err(Error::container(self.vmid, &mount.key))?;
+            guard.map_or(Ok(()), |guard| guard.before_mount(one, source))?;
+            self.mount_alone(mount, source, guard)?;
             drop(device);
             staging.update(|held| held.mount_points.push(alone.clone()))?;
             if !mount.is_unused() {
@@ -291,22 +295,41 @@ impl Stage {
         bind(&volume_directory(&self.directory, &wanted.key), &descriptor_path(&target))
             .map_err(|errno| format!("cannot mount it at /{}: {}", wanted.target, errno.desc()))
     }
-}
 
-fn mount_alone(wanted: &Mount, source: &Path, alone: &Path) -> Result<(), String> {
-    fs::create_dir(alone).map_err(|error| format!("cannot create {}: {error}", alone.display()))?;
-    let options = wanted.mount_options();
-    match wanted.source {
-        Source::Device(_) => mount_device(source, "auto", &options, alone),
-        Source::Volume(_) | Source::New { .. } if !is_subvolume(wanted) => {
-            mount_device(source, "ext4", &options, alone)
-        }
-        _ => {
-            let directory = open_host_directory(source)?;
-            bind(&descriptor_path(&directory), alone)
-                .and_then(|()| restrict(alone, &options))
-                .map_err(|errno| format!("cannot mount {}: {}", source.display(), errno.desc()))
-        }
+    /// Mounts a file system at its [`volume_directory`].
+    fn mount_alone(&self, wanted: &Mount, source: &Path, guard: Option<&MountGuard>) -> Result<(), Error> {
+        let (alone, failed) =
+            (volume_directory(&self.directory, &wanted.key), Error::container(self.vmid, &wanted.key));
+        fs::create_dir(&alone)
+            .map_err(|error| failed(format!("cannot create {}: {error}", alone.display())))?;
+        let options = wanted.mount_options();
+        let file_system = match wanted.source {
+            Source::Device(_) => "auto",
+            Source::Volume(_) | Source::New { .. } if !is_subvolume(wanted) => "ext4",
+            _ => {
+                let directory = open_host_directory(source).map_err(&failed)?;
+                return bind(&descriptor_path(&directory), &alone)
+                    .and_then(|()| restrict(&alone, &options))
+                    .map_err(|errno| failed(format!("cannot mount {}: {}", source.display(), errno.desc())));
+            }
+        };
+        let options = [&["defaults"][..], &options].concat().join(",");
+        let program =
+            Program::new("mount", "mount").args(["--internal-only", "-t", file_system, "-o", &options]);
+        let program = program.arg(source).arg(&alone).deadline(NO_DEADLINE);
+        let mounted = match guard {
+            Some(guard) => guard.mount(program)?,
+            None => program.run_blocking(),
+        };
+        mounted.map(drop).map_err(|error| {
+            let quorate_program::Error::Failed(output) = error else { return failed(error.to_string()) };
+            // The message starts with a path that only exists in the namespace.
+            let cause =
+                output.stderr.lines().next().unwrap_or_default().rsplit(": ").next().unwrap_or_default();
+            failed(format!(
+                "cannot mount it: {cause} It may be damaged, or mounted on another node; see the kernel log"
+            ))
+        })
     }
 }
 
@@ -340,17 +363,6 @@ fn restrict(target: &Path, options: &[&str]) -> nix::Result<()> {
         flags.set(flag, options.contains(&option) || present.contains(inherited));
     }
     mount(NONE, target, NONE, flags, NONE)
-}
-
-fn mount_device(device: &Path, file_system: &str, options: &[&str], target: &Path) -> Result<(), String> {
-    let options = [&["defaults"][..], options].concat().join(",");
-    let mut command = Command::new("mount");
-    command.args(["--internal-only", "-t", file_system, "-o", &options]).arg(device).arg(target);
-    run(&mut command).map(drop).map_err(|why| {
-        // The message starts with a path that only exists in the namespace.
-        let cause = why.lines().next().unwrap_or_default().rsplit(": ").next().unwrap_or_default();
-        format!("cannot mount it: {cause} It may be damaged, or mounted on another node; see the kernel log")
-    })
 }
 
 /// Runs a short program on this thread, and returns its standard output or why it failed.

@@ -175,7 +175,7 @@ mod tests {
             &located,
             BTreeMap::new(),
             IdMap::default(),
-            |_, _| Ok(()),
+            None,
             |_| Ok::<_, Error>(()),
         ));
         let (report, blocked) = tokio::sync::oneshot::channel();

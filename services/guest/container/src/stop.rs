@@ -1,9 +1,10 @@
 //! Shutting a container down, and killing it.
 
-use std::{process::Stdio, time::Duration};
+use std::time::Duration;
 
 use guestd_host::{Error as HostError, guard::record_cause};
 use quorate_daemon::clock::now;
+use quorate_program::Program;
 use quorate_types::Vmid;
 use tokio::process::Command;
 
@@ -75,12 +76,7 @@ impl Container {
     }
 }
 
-async fn run(vmid: Vmid, mut command: Command) -> Result<(), Error> {
-    let failed = |reason: String| Error::Lxc { vmid: vmid.get(), reason };
-    command.stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(STOP_TIMEOUT, command.output()).await;
-    let output = output.map_err(|_| failed(format!("{LXC_STOP} timed out")))?;
-    let output = output.map_err(|error| failed(format!("cannot run {LXC_STOP}: {error}")))?;
-    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    if output.status.success() { Ok(()) } else { Err(failed(stderr)) }
+async fn run(vmid: Vmid, command: Command) -> Result<(), Error> {
+    let stopped = Program::of(command.into_std(), "lxc").deadline(STOP_TIMEOUT).run().await;
+    stopped.map(drop).map_err(|error| Error::Lxc { vmid: vmid.get(), reason: error.into() })
 }

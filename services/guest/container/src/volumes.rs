@@ -10,11 +10,12 @@ use std::{
 
 use guest_core::container::IdMap;
 use guestd_host::Error as HostError;
-use guestd_volumes::{Error as VolumeError, Held, Storages, blocking, tracking::Mark};
+use guestd_volumes::{Error as VolumeError, Held, Storages, blocking, tracking::tracked};
 use quorate_formats::guest::{
     container::{Mount, ROOTFS, Source},
     keys::KeyError,
 };
+use quorate_program::{NO_DEADLINE, Program};
 use quorate_types::Vmid;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -240,19 +241,14 @@ pub fn volume_failed(mount: &Mount, reason: String) -> Error {
 
 /// Runs a program whose duration grows with the size of a volume. Dropping the future kills it.
 pub async fn run(program: &str, arguments: &[&OsStr]) -> Result<(), String> {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut mark = Mark::attach(command.as_std_mut());
-    let failed = |error: std::io::Error| format!("cannot run {program}: {error}");
-    let child = command.kill_on_drop(true).spawn().map_err(failed)?;
-    if let Some(pid) = child.id() {
-        mark.started(pid);
-    }
-    let output = child.wait_with_output().await.map_err(failed)?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let text = [output.stderr, output.stdout].concat();
-    let lines: Vec<String> = String::from_utf8_lossy(&text).lines().take(4).map(str::to_owned).collect();
-    Err(format!("{program} failed: {}", lines.join("; ")))
+    let package = match program {
+        "cp" | "dd" => "coreutils",
+        "losetup" | "nsenter" => "util-linux",
+        _ => "e2fsprogs",
+    };
+    let mut output =
+        tracked(Program::new(program, package).args(arguments).deadline(NO_DEADLINE)).output().await?;
+    // e2fsck prints its findings on standard output.
+    output.stderr.insert_str(0, &output.stdout);
+    Ok(output.success().map(drop)?)
 }

@@ -3,8 +3,11 @@
 
 use std::{
     fs, io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
+
+use rustix::fs::{major, minor};
 
 use crate::{
     ContainerFiles, Processes,
@@ -21,20 +24,35 @@ impl Volumes {
     /// # Errors
     /// The monitor is not running, or the record cannot be written.
     pub fn record(directory: &Path, mount_points: &[impl AsRef<Path>]) -> io::Result<()> {
-        let path = ContainerFiles(directory).volumes();
-        if path.exists() {
+        if ContainerFiles(directory).volumes().exists() {
             return Ok(());
         }
         let mounts = Processes::open(directory)?.map(|processes| processes.mounts()).unwrap_or_default();
         if mounts.is_empty() {
             return Err(io::Error::other("the container is not running"));
         }
-        let mut lines = Vec::new();
+        let mut volumes = Vec::new();
         for number in mount_points.iter().filter_map(|point| ext4_device(&mounts, point.as_ref())) {
-            let device = fs::read_link(format!("/sys/dev/block/{number}"))?;
-            let name = device.file_name().unwrap_or_default().to_string_lossy();
-            lines.push(format!("{name} {}\n", sequence_number(Path::new("/sys"), &name)?));
+            volumes.push(identify(number)?);
         }
+        Self(volumes).save(directory)
+    }
+
+    /// Adds a block device to the record, before a start mounts it.
+    ///
+    /// # Errors
+    /// It is no block device, or the record cannot be written.
+    pub fn add(directory: &Path, device: &Path) -> io::Result<()> {
+        let number = fs::metadata(device)?.rdev();
+        let mut volumes = Self::load(directory)?.unwrap_or(Self(Vec::new()));
+        volumes.0.push(identify(&format!("{}:{}", major(number), minor(number)))?);
+        volumes.save(directory)
+    }
+
+    fn save(&self, directory: &Path) -> io::Result<()> {
+        let lines: Vec<String> =
+            self.0.iter().map(|(name, sequence)| format!("{name} {sequence}\n")).collect();
+        let path = ContainerFiles(directory).volumes();
         let partial = path.with_extension("new");
         fs::write(&partial, lines.concat())?;
         fs::rename(partial, path)
@@ -100,6 +118,14 @@ impl Volumes {
             is_busy && sequence_number(sys, name).ok().is_none_or(|current| current == *sequence)
         })
     }
+}
+
+/// The name and the sequence number of the block device `MAJOR:MINOR`.
+fn identify(number: &str) -> io::Result<(String, String)> {
+    let device = fs::read_link(format!("/sys/dev/block/{number}"))?;
+    let name = device.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let sequence = sequence_number(Path::new("/sys"), &name)?;
+    Ok((name, sequence))
 }
 
 /// Empty before Linux 5.15. Source: `Documentation/ABI/stable/sysfs-block` of Linux.

@@ -1,7 +1,8 @@
 //! Shows the watchdog's feeder that the host still has a fenced VM's writes, in its cache or in flight.
 //!
 //! Whoever fences the VM holds a shared lock on a file with the VM's lease epoch. That file is outside the VM's run directory, and a thread
-//! that is stuck in the kernel keeps the lock, so both outlast QEMU and that process.
+//! that is stuck in the kernel keeps the lock, so both outlast QEMU and that process. The mounts of a container's start are announced
+//! in the same way.
 
 use std::{
     fs::{self, File},

@@ -62,11 +62,25 @@ fn publish(lease: &LocalLease) {
 
 /// Adds the container to HA on hp1, and starts it as `had` would in a cluster. No command sends that request.
 fn start_under_ha() {
+    let response = request_start();
+    assert!(runs(1, 100), "it has no guard: {response}");
+}
+
+fn request_start() -> String {
     fs::write("/run/resources.cfg", "ct: 100\n").expect("/run is writable");
     on(1, "pvecm cfg put --parents ha/resources.cfg /run/resources.cfg").expect("the file is valid");
     // { vmid: 100, for_ha: true }
-    let response = call("Start", &[0x08, 100, 0x28, 1]);
-    assert!(runs(1, 100), "it has no guard: {response}");
+    call("Start", &[0x08, 100, 0x28, 1])
+}
+
+/// Turns the storage's locks off, and leaves the volume as a dead node would.
+fn leave_mounted_without_a_lock() {
+    on(1, "pvesm set nas --image-locking 0").expect("the storage exists");
+    // The mark of a dead node makes the mount take over 20 s.
+    sh(&format!(
+        "tune2fs -O mmp {IMAGE}; mkdir /run/dead; mount -o loop {IMAGE} /run/dead; cp {IMAGE} /run/marked; umount /run/dead
+         mv /run/marked {IMAGE}"
+    ));
 }
 
 /// Calls guestd of hp1, and returns the printable part of the headers and the response.
@@ -193,12 +207,7 @@ fn long_a_start_without_a_lock_stays_exempt_while_its_mount_hangs() {
     playground("up --nodes 2").expect("the nodes start");
     let (_server, clients) = share();
     create_container();
-    on(1, "pvesm set nas --image-locking 0").unwrap();
-    // The mark of a dead node makes the mount take over 20 s.
-    sh(&format!(
-        "tune2fs -O mmp {IMAGE}; mkdir /run/dead; mount -o loop {IMAGE} /run/dead; cp {IMAGE} /run/marked; umount /run/dead
-         mv /run/marked {IMAGE}"
-    ));
+    leave_mounted_without_a_lock();
     exempt();
     let start = std::thread::spawn(start_under_ha);
     wait_until("the mount has begun", || try_sh("grep -qsx mount /proc/[0-9]*/comm").and(is_attached(1)));
@@ -208,6 +217,31 @@ fn long_a_start_without_a_lock_stays_exempt_while_its_mount_hangs() {
     on(1, "pvecm cfg get priv/lease/100").unwrap();
     clients[0].sh("ip link set nas up");
     start.join().unwrap();
+}
+
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
+fn long_a_start_without_a_lock_relies_on_the_watchdog_and_ends_with_its_lease_without_a_reset() {
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    playground("up --nodes 2").expect("the nodes start");
+    add_watchdog(TIMEOUT);
+    let (_server, _clients) = share();
+    create_container();
+    leave_mounted_without_a_lock();
+    wait_until("the watchdog is armed", || try_sh("grep -x active /sys/class/watchdog/watchdog0/state"));
+    let watched = |left| publish(&LocalLease { watched: lease(left).guarded, ..lease(left) });
+    watched(LEASE);
+    let start = std::thread::spawn(request_start);
+    wait_until("the mount has begun", || try_sh("grep -qsx mount /proc/[0-9]*/comm").and(is_attached(1)));
+    // The feeder sees the mount by its announcement, and by the record of its device.
+    try_sh(&format!("flock -n {NODES}/hp1/run/quorate/ha-write-back/100 true")).unwrap_err();
+    sh(&format!("grep -r '^loop' {NODES}/hp1/run/quorate/guests/100"));
+
+    watched(Duration::ZERO);
+    start.join().unwrap();
+    holds_for(15, "the host is not reset, and nothing is mounted", || is_attached(1).is_err());
+    watched(LEASE);
+    start_under_ha();
 }
 
 #[test]

@@ -165,9 +165,17 @@ impl Agent {
             containers: files.resources().keys().any(|sid| sid.is_container()),
             other: files.agent(&self.name).map(|(old, _)| old.other.clone()).unwrap_or_default(),
         };
-        // The node may be cut off between a start and the next renewal.
+        // The node may be cut off between a start and the next renewal. A start that relies on the watchdog takes no lock for
+        // which a takeover could wait.
+        let is_mounting = |sid: &Sid| {
+            self.protection
+                .get(&status::MountProtection::Unchecked)
+                .is_some_and(|it| it.contains(&sid.vmid()))
+        };
         let has_guard = |sid| self.processes.get(sid).is_some_and(|process| process.guarded);
-        for sid in status.guarded.iter().filter(|sid| sid.is_container() && !has_guard(*sid)) {
+        for sid in
+            status.guarded.iter().filter(|sid| sid.is_container() && !has_guard(*sid) && !is_mounting(sid))
+        {
             status.protection.entry(status::MountProtection::Enabled).or_default().insert(sid.vmid());
         }
         // A stop for the host's shutdown has no command ID. It starts nothing, and may outlast the last renewal.

@@ -239,7 +239,7 @@ pub enum MountProtection {
     /// The takeover waits for [`AgentStatus::deferral_ms`]. This also lists VMs. It is no key of its own, because an agent that
     /// does not know a key copies it into its renewals, whereas every agent replaces this list.
     Deferred,
-    /// They are being mounted, which no watchdog covers. Also stands for a value of a later release.
+    /// They are being mounted without that protection. Also stands for a value of a later release.
     #[serde(other)]
     Unchecked,
 }

@@ -47,6 +47,33 @@ fn the_grace_and_the_watchdog_apply_once_the_managers_know_of_them() {
 }
 
 #[test]
+fn the_takeover_of_a_container_that_is_mounting_without_a_lock_waits_for_the_watchdog_and_for_no_lock() {
+    use status::MountProtection::{Deferred, Enabled, Unchecked};
+
+    let container: Sid = "ct:100".parse().unwrap();
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), Files::default());
+    let service =
+        Service { node: "hp1".into(), state: State::Started, uid: "1".into(), ..Service::default() };
+    let manager = ManagerStatus { service_status: [(container, service)].into(), ..ManagerStatus::default() };
+    files.write(status::MANAGER, &status::print(&manager));
+    files.write("ha/resources.cfg", "ct: 100\n");
+    files.write("nodes/hp1/lxc/100.conf", "cores: 1\n");
+    let protection = |files: &Files| Vec::from_iter(files.agent("hp1").unwrap().0.protection.keys().copied());
+    agent.set_quorum(100 * S, Quorum::Other);
+    let outputs = agent.round(100 * S, &files, &BTreeMap::new(), 0);
+    renewed(&mut agent, &mut files, &outputs);
+    assert_eq!(protection(&files), [Enabled], "a start that reports no risk relies on its locks");
+
+    agent.set_deferral(deferral(&[100], &[100]));
+    agent.set_protection([(Unchecked, [100].into())].into());
+    let outputs = agent.round(101 * S, &files, &BTreeMap::new(), 0);
+    let lease = renewed(&mut agent, &mut files, &outputs);
+    assert!(lease.watched.contains(&container) && lease.exempt.is_empty(), "{lease:?}");
+    assert!(files.agent("hp1").unwrap().0.guarded.contains(&container));
+    assert_eq!((protection(&files), published(&files)), (vec![Deferred, Unchecked], [10, 80]));
+}
+
+#[test]
 fn the_watchdog_ignores_a_guest_only_while_no_manager_can_rely_on_its_reset() {
     let (mut agent, mut files) = lab(20 * S);
     agent.set_deferral(deferral(&[], &[]));
