@@ -18,7 +18,7 @@ use quorate_formats::{guest::runtime::RuntimeFiles, ha::local_lease::Moment};
 use quorate_lxc::{ContainerFiles, Processes, Suspendable, Volumes};
 use quorate_open_images::Image;
 
-use crate::{links, log, marks::Marks, notes::Notes, process::Process};
+use crate::{log, marks::Marks, notes::Notes, process::Process};
 
 /// The size and alignment of a direct read.
 const BLOCK: usize = 4096;
@@ -199,7 +199,7 @@ impl Container {
         for name in self.suspendable.iter().flat_map(|record| &record.links) {
             let state = if is_up { "up" } else { "down" };
             // A container can delete its end of the pair, which deletes this one.
-            if let Err(error) = links::set_up(name, is_up)
+            if let Err(error) = quorate_netlink::set_link_up(name, is_up)
                 && error.raw_os_error() != Some(ENODEV)
             {
                 return Err(format!("{name} cannot be set {state}: {error}"));

@@ -14,7 +14,6 @@
 //! Exit codes: 0 the guest has exited, 1 setup failed, 3 there is no lease.
 
 mod container;
-mod links;
 mod marks;
 mod notes;
 mod predecessor;
