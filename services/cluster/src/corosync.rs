@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+pub use clusterd_base::COROSYNC_CONF;
 use corosync_conf::{ClusterConf, ConfErrors, LinkMode, NewNode, Transport, Tree as ConfTree};
 use quorate_client::Transaction;
 use quorate_daemon::Root;
@@ -16,9 +17,6 @@ use crate::{
     checks::NOTHING_CHANGED,
     error::{Context as _, Error, Result},
 };
-
-/// Path of the file in the config store.
-pub const COROSYNC_CONF: &str = "corosync.conf";
 
 /// `totem.token` of a new cluster, in milliseconds. Corosync 3 uses 3000 to tolerate lossy networks and stalled nodes.
 /// membershipd passes the token on a dedicated thread, with real-time priority where permitted, so one second of silence

@@ -3,86 +3,84 @@
 //! It serves only its Unix socket. The gateway authenticates and authorizes each call and names the [caller](caller::Caller).
 //! clusterd calls the node's other daemons, and other nodes through their gateways.
 //!
+//! The host network, health, certificates and notifications are crates of their own. `clusterd_base` has what they share with
+//! the modules below, including the runner of procedures.
+//!
 //! | module | holds |
 //! |---|---|
 //! | `lifecycle/` | `ClusterService`: create, join, remove, separate, adopt, tokens, certificates |
-//! | `diagnostics/` | `DiagnosticsService`: the health monitor, `pvecm doctor`, muting |
+//! | `findings/` | the health checks that need the state of these modules |
 //! | `events/` | the events that become notifications |
-//! | `procedure/` | the journaled runner of the following modules, and `ProcedureService` |
 //! | `links/`, `qdevice/`, `ssh_keys/` | `LinkService`, `QdeviceService`, `SshKeyService` |
 //! | `nodes/` | `NodeService`: renames a node, or changes its addresses |
 //! | `restore/`, `evacuate/` | `RestoreService`, `EvacuationService` |
 //! | `power/`, `node_options.rs` | `PowerService`: reboot, power-off, cluster shutdown; `NodeOptionsService` |
-//! | `network/` | `NetworkService`: the host's bridges, bonds and VLANs, and the trial of a change |
 //! | `update/` | `UpdateService`: the rolling update |
 //! | `floating/` | `FloatingAddressService`, and the lease on the address |
-//! | `certificates/` | `CertificateService`: custom certificates; the checks of the node certificate and the CA |
-//! | `acme/` | `AcmeService`, and the renewal of its certificates |
 //! | `name_probe/` | detection of another cluster with the same name |
-//! | `corosync.rs`, `copies.rs` | compare-and-swap updates of corosync.conf; the check that its copies agree |
-//! | `node.rs`, `daemons.rs`, `files.rs` | [`LocalNode`], the context of every operation |
-//! | `read_cache.rs` | the files that the periodic examination need not read again |
-//! | `caller.rs` | the authenticated caller |
-//! | `error.rs`, `checks.rs` | the error type; preconditions that are reported together |
+//! | `corosync.rs`, `quorum_guard.rs` | compare-and-swap updates of corosync.conf that keep the quorum |
+//! | `authority.rs` | the replacement of a lost CA |
+//! | `node.rs` | [`LocalNode`], the context of every operation |
 //!
 //! Source: pvecm(1).
 
-pub mod acme;
-pub mod caller;
-pub mod certificates;
-pub mod checks;
-pub mod copies;
+mod authority;
 pub mod corosync;
-pub mod daemons;
-pub mod diagnostics;
-pub mod error;
 pub mod evacuate;
 mod events;
-pub mod files;
+mod findings;
 pub mod floating;
 pub mod lifecycle;
 pub mod links;
 pub mod name_probe;
-pub mod network;
 pub mod node;
 pub mod node_options;
 pub mod nodes;
 pub mod power;
-pub mod procedure;
 pub mod qdevice;
 mod quorum_guard;
-mod read_cache;
 pub mod restore;
 pub mod ssh_keys;
 pub mod update;
 
 use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
 
+use clusterd_base::{NAME, caller, checks, copies, daemons, error, files, procedure, read_cache};
+use clusterd_certificates::{Acme, FloatingHolder};
+use clusterd_health::Monitor;
+use clusterd_network::Network;
 use quorate_daemon::{BoundServer, Daemon, Failure, Health, Server, Tasks, tasks::TaskError};
-use quorate_proto::cluster::v1::{
-    certificate_service_server::CertificateServiceServer, evacuation_service_server::EvacuationServiceServer,
-    floating_address_service_server::FloatingAddressServiceServer, link_service_server::LinkServiceServer,
-    network_service_server::NetworkServiceServer, node_options_service_server::NodeOptionsServiceServer,
-    node_service_server::NodeServiceServer, notification_service_server::NotificationServiceServer,
-    power_service_server::PowerServiceServer, procedure_service_server::ProcedureServiceServer,
-    qdevice_service_server::QdeviceServiceServer, restore_service_server::RestoreServiceServer,
-    ssh_key_service_server::SshKeyServiceServer, update_service_server::UpdateServiceServer,
-};
-use quorate_proto::gateway::v1::{
-    cluster_service_server::{self, ClusterServiceServer},
-    diagnostics_service_server,
+use quorate_proto::{
+    cluster::v1::{
+        GetFloatingAddressRequest,
+        certificate_service_server::CertificateServiceServer,
+        evacuation_service_server::EvacuationServiceServer,
+        floating_address_service_server::{FloatingAddressService as _, FloatingAddressServiceServer},
+        link_service_server::LinkServiceServer,
+        network_service_server::NetworkServiceServer,
+        node_options_service_server::NodeOptionsServiceServer,
+        node_service_server::NodeServiceServer,
+        notification_service_server::NotificationServiceServer,
+        power_service_server::PowerServiceServer,
+        procedure_service_server::ProcedureServiceServer,
+        qdevice_service_server::QdeviceServiceServer,
+        restore_service_server::RestoreServiceServer,
+        ssh_key_service_server::SshKeyServiceServer,
+        update_service_server::UpdateServiceServer,
+    },
+    gateway::v1::{
+        cluster_service_server::{self, ClusterServiceServer},
+        diagnostics_service_server,
+    },
 };
 use quorate_task::Recorder;
 
 pub use crate::node::{LocalNode, Settings, Timeouts};
 
-/// The daemon's name, as in its socket and its state directory.
-pub const NAME: &str = "clusterd";
-
 /// Entry point of the `clusterd` program.
 pub fn main() -> ExitCode {
     update::job::main()
-        .or_else(network::trial::main)
+        .or_else(clusterd_network::trial::main)
         .unwrap_or_else(|| quorate_daemon::daemon_main(NAME, run))
 }
 
@@ -101,8 +99,8 @@ pub struct Clusterd {
     recorder: Recorder,
     updates: update::Updates,
     floating: floating::Floating,
-    acme: acme::Acme,
-    monitor: diagnostics::Monitor,
+    acme: Acme,
+    monitor: Monitor,
     server: BoundServer,
     health: Health,
 }
@@ -117,18 +115,11 @@ impl Clusterd {
         let procedures = ProcedureServices::open(daemon, &node)?;
         let recorder = Recorder::new(&node.root, node.name.as_str(), NAME);
         let server = procedures.add_to(services(daemon, &node, &recorder));
-        let monitor = diagnostics::Monitor::new(node.clone(), &daemon.metrics);
-        let server = diagnostics::serve(server, &monitor);
-        monitor.add_check("notifications", |node: Arc<LocalNode>| async move {
-            Ok(node.notifier.findings().await)
-        });
-        monitor.add_check("certificates", |node: Arc<LocalNode>| async move {
-            certificates::findings(&node).await
-        });
         let floating = floating::Floating::new(node.clone(), &daemon.metrics);
-        let acme = acme::Acme::new(node.clone(), floating.clone(), recorder.clone());
-        let (server, examined) = (server.service(acme.server()), acme.clone());
-        monitor.add_check("acme", move |_| examined.clone().findings());
+        let acme =
+            Acme::new(node.access.clone(), Arc::new(floating.clone()), recorder.clone(), node.tasks.clone());
+        let monitor = findings::monitor(&node, acme.clone(), &daemon.metrics);
+        let server = clusterd_health::serve(server.service(acme.server()), &monitor);
         let updates = update::Updates::new(daemon, node.clone(), recorder.clone(), floating.clone());
         let server = server.service(NotificationServiceServer::new(node.notifier.clone()));
         let server = server.service(UpdateServiceServer::new(updates.clone()));
@@ -207,12 +198,24 @@ impl Clusterd {
     }
 }
 
+#[tonic::async_trait]
+impl FloatingHolder for floating::Floating {
+    fn is_this_node(&self) -> bool {
+        self.is_held()
+    }
+
+    async fn name(&self) -> error::Result<String> {
+        let request = tonic::Request::new(GetFloatingAddressRequest {});
+        Ok(self.get_floating_address(request).await?.into_inner().holder)
+    }
+}
+
 /// Registers the gRPC services.
 fn services(daemon: &Daemon, node: &Arc<LocalNode>, recorder: &Recorder) -> Server {
     let cluster = ClusterServiceServer::new(lifecycle::Service::new(node.clone()));
     Server::new(daemon)
         .service(recorder.wrap(Arc::new(lifecycle::tasks::LongMethods), cluster))
-        .service(CertificateServiceServer::new(certificates::Service(node.clone())))
+        .service(CertificateServiceServer::new(clusterd_certificates::Service(node.access.clone())))
         .service(NodeOptionsServiceServer::new(node_options::Service(node.clone())))
 }
 
@@ -220,7 +223,7 @@ fn services(daemon: &Daemon, node: &Arc<LocalNode>, recorder: &Recorder) -> Serv
 struct ProcedureServices {
     runner: procedure::Runner,
     links: links::Links,
-    network: network::Network,
+    network: Network,
     nodes: nodes::Nodes,
     power: power::Power,
     qdevice: qdevice::Qdevice,
@@ -240,7 +243,7 @@ impl ProcedureServices {
         })?;
         Ok(Self {
             links: links::Links::new(&node.root, runner.clone()),
-            network: network::Network::new(daemon, node.clone(), runner.clone()),
+            network: Network::new(daemon, node.access.clone(), runner.clone()),
             nodes: nodes::Nodes::new(node.clone(), runner.clone()),
             power: power::Power::new(daemon, node.clone(), runner.clone()),
             qdevice: qdevice::Qdevice::new(&node.root, runner.clone()),

@@ -1,45 +1,32 @@
-//! The context of every operation: this node's identity, its daemons and its peers.
+//! The context of the operations on the cluster's membership: their locks and timeouts, beside the access to daemons and peers.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    path::PathBuf,
+    net::{Ipv4Addr, SocketAddr},
+    ops::Deref,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use clusterd_base::NodeAccess;
 use clusterd_notify::Notifier;
-use corosync_conf::{ClusterConf, Node};
 use quorate_client::{ConfigStore, unavailable};
-use quorate_daemon::{
-    Daemon, Failure, Root,
-    client::{DaemonChannel, deadline},
-    restart,
-    telemetry::chain,
-};
+use quorate_daemon::{Daemon, Failure, restart, telemetry::chain};
 use quorate_pki::{
     ca::Subject,
     identity::{self, IdentityStore},
-    nodes, peer,
 };
-use quorate_proto::guest::v1::{GuestStatus, ListRequest, guest_service_client::GuestServiceClient};
-use quorate_proto::{
-    config::v1::AppendLogRequest,
-    quorum::v1::{QuorumStatus, quorum_node::State},
-};
-use quorate_types::{NodeName, Protocols, Reason};
+use quorate_proto::quorum::v1::{QuorumStatus, quorum_node::State};
+use quorate_types::{Protocols, Reason};
 use tokio::sync::{Mutex, MutexGuard, Notify};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::task::TaskTracker;
 use tonic::Code;
 use tracing::Instrument as _;
 
 use crate::{
     checks::NOTHING_CHANGED,
-    daemons::{Daemons, READ},
+    daemons::Daemons,
     error::{Context as _, Error, Result},
-    files,
 };
-
-/// Syslog priority of cluster log entries.
-const NOTICE: u32 = 5;
 
 /// Timeouts of the life cycle operations.
 #[derive(Debug, Clone, Copy)]
@@ -95,22 +82,10 @@ impl Default for Settings {
 
 /// This node.
 pub struct LocalNode {
-    /// Prefix of all paths.
-    pub root: Root,
-    /// Node name.
-    pub name: NodeName,
-    /// Address of the gateway, and the default address of link 0.
-    pub address: IpAddr,
-    /// Port of the gateway.
-    pub gateway_port: u16,
-    /// The other daemons.
-    pub daemons: Daemons,
-    /// The config store.
-    pub store: ConfigStore,
+    /// The part that the other crates of clusterd get.
+    pub access: Arc<NodeAccess>,
     /// Queues and delivers notifications.
     pub notifier: Notifier,
-    /// The TLS identity. The gateway uses a new certificate from its next handshake on.
-    pub identity: IdentityStore,
     /// Timeouts.
     pub timeouts: Timeouts,
     /// Supported versions of the protocol between nodes.
@@ -119,13 +94,19 @@ pub struct LocalNode {
     pub conf_changed: Notify,
     /// Operations that the daemon waits for when it stops.
     pub tasks: TaskTracker,
-    /// Cancelled when the daemon stops.
-    pub shutdown: CancellationToken,
     lifecycle_lock: Mutex<()>,
     /// Held by a life cycle operation or by a background pass.
     work_lock: Mutex<()>,
     /// Why `address` is the unspecified one.
     address_error: Option<String>,
+}
+
+impl Deref for LocalNode {
+    type Target = NodeAccess;
+
+    fn deref(&self) -> &NodeAccess {
+        &self.access
+    }
 }
 
 impl LocalNode {
@@ -148,30 +129,29 @@ impl LocalNode {
             let root = root.clone();
             move |status| unavailable::explained(&root, "configd", status)
         });
-        Ok(Self {
+        let notifier = Notifier::open(daemon, store.clone());
+        let access = NodeAccess {
             root,
             name,
             address,
             gateway_port: daemon.node.gateway_port,
             daemons,
-            notifier: Notifier::open(daemon, store.clone()),
             store,
             identity,
+            shutdown: daemon.shutdown.clone(),
+            dial_timeout: settings.timeouts.dial,
+        };
+        Ok(Self {
+            access: Arc::new(access),
+            notifier,
             timeouts: settings.timeouts,
             protocols: settings.protocols,
             conf_changed: Notify::new(),
             tasks: TaskTracker::new(),
-            shutdown: daemon.shutdown.clone(),
             lifecycle_lock: Mutex::new(()),
             work_lock: Mutex::new(()),
             address_error: resolved.err(),
         })
-    }
-
-    /// `var/lib/quorate/clusterd`.
-    #[must_use]
-    pub fn state_dir(&self) -> PathBuf {
-        self.root.state_dir(crate::NAME)
     }
 
     /// The subject of this node's certificate.
@@ -233,74 +213,6 @@ impl LocalNode {
         let votes =
             self.daemons.quorum_status().await.context(format!("{what}: quorumd is not responding"))?;
         if votes.quorate { Ok(votes) } else { Err(not_quorate(what, &votes)) }
-    }
-
-    /// The text of the local corosync.conf, if there is one.
-    #[must_use]
-    pub fn local_conf(&self) -> Option<String> {
-        let content = files::read(&self.root.corosync_conf()).ok().flatten()?;
-        Some(String::from_utf8_lossy(&content).into_owned())
-    }
-
-    /// The cluster's corosync.conf, or the local copy while configd is down. `None` if it is missing or invalid.
-    pub async fn cluster_conf(&self) -> Option<ClusterConf> {
-        nodes::cluster_conf(&self.store, &self.root).await
-    }
-
-    /// The gateway address that a node has published.
-    pub async fn gateway_of(&self, name: &str) -> Option<String> {
-        nodes::gateway_address(&self.store, name).await
-    }
-
-    /// Connects to a member's gateway with this node's certificate.
-    ///
-    /// # Errors
-    /// The cause, as text.
-    pub async fn connect(&self, member: &Node) -> Result<DaemonChannel, String> {
-        let published = self.gateway_of(member.name.as_str()).await;
-        let link = member.addresses.values().next().map(String::as_str);
-        peer::connect_to_member(&self.identity.current(), published, link, self.timeouts.dial).await
-    }
-
-    /// The guests of a member or of this node; `None` if its guestd does not respond in time.
-    pub(crate) async fn guests_of(&self, name: &str, timeout: Duration) -> Option<Vec<GuestStatus>> {
-        let channel = if name == self.name.as_str() {
-            self.daemons.channel("guestd")
-        } else {
-            self.peer(name).await.ok()?
-        };
-        let request = quorate_daemon::client::deadline(ListRequest {}, timeout);
-        Some(GuestServiceClient::new(channel).list(request).await.ok()?.into_inner().guests)
-    }
-
-    /// [`LocalNode::connect`] by node name.
-    ///
-    /// # Errors
-    /// `NODE_UNKNOWN` or `NODE_UNREACHABLE`.
-    pub async fn peer(&self, name: &str) -> Result<DaemonChannel> {
-        let conf = self.cluster_conf().await;
-        let member = conf.as_ref().and_then(|conf| conf.node_named(name)).ok_or_else(|| {
-            let message = format!("the cluster has no node '{name}'; 'pvecm nodes' lists its nodes");
-            Error::new(Code::NotFound, Reason::NodeUnknown, message).with("node", name)
-        })?;
-        self.connect(member).await.map_err(|why| {
-            let message = format!("node '{name}' cannot be reached: {why}");
-            Error::new(Code::Unavailable, Reason::NodeUnreachable, message).with("node", name)
-        })
-    }
-
-    /// Appends to the cluster log. A failure is only logged: the operation has already happened.
-    pub async fn log(&self, caller: impl ToString, message: &str) {
-        let entry = AppendLogRequest {
-            user: caller.to_string(),
-            tag: "pvecm".to_owned(),
-            pid: std::process::id(),
-            priority: NOTICE,
-            message: message.to_owned(),
-        };
-        if let Err(status) = self.store.status_client().append_log(deadline(entry, READ)).await {
-            tracing::warn!(reason = status.message(), message, "cannot append to the cluster log");
-        }
     }
 }
 

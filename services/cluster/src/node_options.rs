@@ -10,25 +10,17 @@ use quorate_formats::{
 };
 use quorate_proto::cluster::v1::{self as api, node_options_service_server::NodeOptionsService};
 use quorate_types::Reason;
-use sha2::{Digest as _, Sha256};
 use tonic::{Code, Request, Response, Status};
 
 use crate::{
     LocalNode,
-    error::{Error, Result},
+    error::{Error, Result, retry_conflicts},
+    files::digest,
     procedure::Store,
 };
 
-/// Retries of a change while others write the file.
-pub(crate) const RETRIES: usize = 16;
-
 /// Implements `NodeOptionsService`.
 pub struct Service(pub Arc<LocalNode>);
-
-/// 40 hex digits, the length that clients of Proxmox VE expect.
-pub(crate) fn digest(text: &str) -> String {
-    Sha256::digest(text)[..20].iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
-}
 
 impl Service {
     async fn edit(&self, store: &Store, request: &api::SetNodeOptionsRequest) -> Result<()> {
@@ -81,12 +73,8 @@ impl NodeOptionsService for Service {
                 Error::invalid_field("options", "expected at least one option to set or delete").into()
             );
         }
-        let (store, mut retries) = (Store::new(&self.0.root).as_user(&caller::of(&request)), 0..RETRIES);
-        loop {
-            match self.edit(&store, request.get_ref()).await {
-                Err(error) if error.is_conflict() && retries.next().is_some() => {}
-                edited => return Ok(edited.map(|()| Response::new(api::SetNodeOptionsResponse {}))?),
-            }
-        }
+        let store = Store::new(&self.0.root).as_user(&caller::of(&request));
+        retry_conflicts(|| self.edit(&store, request.get_ref())).await?;
+        Ok(Response::new(api::SetNodeOptionsResponse {}))
     }
 }

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use clusterd_health::Monitor;
 use events_core::{Board, Boards, Observation, Planner, State, TICK};
 use futures_util::future::join_all;
 use quorate_client::{Event, Watch};
@@ -17,7 +18,7 @@ use super::{
     observe::{Sources, observe},
     stored::{Stored, encode},
 };
-use crate::{LocalNode, diagnostics::Monitor};
+use crate::LocalNode;
 
 /// The key of a node's board in the status store.
 const KEY: &str = "quorate-events";

@@ -16,6 +16,7 @@ mod tasks;
 
 use std::sync::Arc;
 
+use clusterd_health::Monitor;
 use events_core::{Message, Severity, results::Settings};
 use quorate_formats::{
     jobs::{DEFAULTS_FILE, NOTIFICATION_KEYS},
@@ -23,7 +24,7 @@ use quorate_formats::{
 };
 use quorate_proto::cluster::v1::{NotificationSeverity, SendNotificationRequest};
 
-use crate::{LocalNode, diagnostics::Monitor};
+use crate::LocalNode;
 
 /// Completes the notification settings of backups from `/etc/vzdump.conf`, whose faults guestd reports.
 async fn add_defaults(node: &LocalNode, backups: Vec<&mut Settings>) {

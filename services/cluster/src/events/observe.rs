@@ -5,13 +5,14 @@ use std::{
     time::{Instant, SystemTime},
 };
 
+use clusterd_health::Snapshot;
 use events_core::{Finding, FindingState, Guest, Ha, Observation, Planner, Presence};
 use quorate_daemon::{clock, findings};
 use quorate_formats::ha::status::{self, AgentStatus, ManagerStatus, NodeState, Service, State, StatusFile};
 use quorate_proto::quorum::v1::{QuorumStatus, quorum_node};
 use quorate_types::Reason;
 
-use crate::{LocalNode, diagnostics::Snapshot};
+use crate::LocalNode;
 
 /// The findings that an absent node causes on the remaining nodes.
 const FOLLOW_ABSENCE: &[Reason] =

@@ -1,14 +1,6 @@
-//! The host's side: which interface gets an address, and the netlink requests that add and remove it.
-//!
-//! The address is added as a host address (/32, /128) without a route, and as deprecated, so the kernel never selects it as a
-//! source. Sources: rtnetlink(7); RFC 6724, rule 3.
+//! Chooses the interface for each floating address, and adds and removes the address there.
 
-use std::{
-    fs,
-    io::{self, Read as _},
-    net::IpAddr,
-    time::Duration,
-};
+use std::{fs, io, net::IpAddr, time::Duration};
 
 use nix::{
     ifaddrs::getifaddrs,
@@ -19,7 +11,7 @@ use nix::{
 use procfs_core::{FromRead as _, process::Status};
 use quorate_daemon::interfaces::{self, Configured, FLOATING_LABEL};
 use quorate_formats::floating_address::{Address, FloatingAddress, is_edge};
-use socket2::{Domain, Socket, Type};
+use quorate_netlink::PassiveAddress;
 
 use crate::LocalNode;
 
@@ -39,6 +31,10 @@ pub(super) struct Placement {
 impl Placement {
     pub(super) fn index(&self) -> u32 {
         self.link.ifindex() as u32
+    }
+
+    fn address(&self) -> PassiveAddress<'static> {
+        PassiveAddress { ip: self.ip, link: self.index(), label: FLOATING_LABEL }
     }
 }
 
@@ -127,23 +123,12 @@ fn has_capabilities() -> bool {
 
 /// Adds the address, or resets its lifetime.
 pub(super) fn add(placement: &Placement, lifetime: Duration) -> io::Result<()> {
-    let flags = libc::IFA_F_NOPREFIXROUTE | if placement.ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 };
-    // `struct ifa_cacheinfo`: the preferred and the valid lifetime, and two timestamps.
-    let lifetimes = [0, lifetime.as_secs() as u32, 0, 0].map(u32::to_ne_bytes).concat();
-    let attributes = [(libc::IFA_CACHEINFO, &lifetimes[..]), (libc::IFA_FLAGS, &flags.to_ne_bytes()[..])];
-    request(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_REPLACE, placement, &attributes)
+    placement.address().add(lifetime)
 }
 
 /// Removes the address, if it is still there.
 pub(super) fn remove(placement: &Placement) -> io::Result<()> {
-    match request(libc::RTM_DELADDR, 0, placement, &[]) {
-        Err(error)
-            if matches!(error.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ENODEV | libc::ENXIO)) =>
-        {
-            Ok(())
-        }
-        result => result,
-    }
+    placement.address().remove()
 }
 
 /// Whether an interface of this host has this MAC address.
@@ -154,72 +139,8 @@ pub(super) fn is_own_mac(mac: &[u8]) -> io::Result<bool> {
 }
 
 /// Resets the TCP connections to the address. Once it is gone, their clients would hear nothing until they time out.
-/// Needs `CONFIG_INET_DIAG_DESTROY`. Source: `sock_diag(7)`.
 pub(super) fn reset_connections(placement: &Placement) -> io::Result<()> {
-    const LIST: u16 = 20;
-    const DESTROY: u16 = 21;
-    /// `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`.
-    const STATES: u32 = (1 << 1) | (1 << 8);
-
-    let (family, octets) = family_and_octets(placement.ip);
-    // `struct inet_diag_req_v2`, which ends with a socket's ID: its ports, then its local address, and so on.
-    let query =
-        |id: &[u8]| [&[family, libc::IPPROTO_TCP as u8, 0, 0][..], &STATES.to_ne_bytes(), id].concat();
-    let protocol = Some(libc::NETLINK_SOCK_DIAG.into());
-    let mut socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), protocol)?;
-    socket.send(&message(LIST, libc::NLM_F_DUMP, &query(&[0; 48])))?;
-    let (mut batch, mut ids) = (vec![0; 32 << 10], Vec::new());
-    'list: loop {
-        let length = socket.read(&mut batch)?;
-        let mut rest = &batch[..length];
-        while let [a, b, c, d, low, high, ..] = *rest {
-            let Some(id) = rest.get(20..68).filter(|_| u16::from_ne_bytes([low, high]) == LIST) else {
-                break 'list;
-            };
-            if id[4..].starts_with(&octets) {
-                ids.push(id.to_vec());
-            }
-            let length = (u32::from_ne_bytes([a, b, c, d]) as usize).next_multiple_of(4);
-            rest = rest.get(length.max(16)..).unwrap_or_default();
-        }
-    }
-    ids.iter().try_for_each(|id| socket.send(&message(DESTROY, 0, &query(id))).map(drop))
-}
-
-fn family_and_octets(ip: IpAddr) -> (u8, Vec<u8>) {
-    match ip {
-        IpAddr::V4(ip) => (libc::AF_INET as u8, ip.octets().to_vec()),
-        IpAddr::V6(ip) => (libc::AF_INET6 as u8, ip.octets().to_vec()),
-    }
-}
-
-/// A netlink request.
-fn message(kind: u16, flags: i32, body: &[u8]) -> Vec<u8> {
-    let (length, flags) = (16 + body.len() as u32, (flags | libc::NLM_F_REQUEST) as u16);
-    [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat()
-}
-
-fn request(kind: u16, flags: i32, placement: &Placement, attributes: &[(u16, &[u8])]) -> io::Result<()> {
-    let (family, octets) = family_and_octets(placement.ip);
-    let label = format!("{FLOATING_LABEL}\0");
-    let label = placement.ip.is_ipv4().then_some((libc::IFA_LABEL, label.as_bytes()));
-    // `struct ifaddrmsg`: family, prefix length, flags, scope and interface.
-    let mut body = [[family, octets.len() as u8 * 8, 0, 0], placement.index().to_ne_bytes()].concat();
-    let address = [(libc::IFA_LOCAL, &octets[..]), (libc::IFA_ADDRESS, &octets[..])];
-    for (kind, value) in address.iter().chain(&label).chain(attributes) {
-        body.extend([(4 + value.len() as u16).to_ne_bytes(), kind.to_ne_bytes()].concat());
-        body.extend(*value);
-        body.resize(body.len().next_multiple_of(4), 0);
-    }
-    // The kernel has queued its acknowledgement when `send` returns: a header, then the negated error number.
-    let mut socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), None)?;
-    socket.send(&message(kind, flags | libc::NLM_F_ACK, &body))?;
-    let mut response = [0; 20];
-    socket.read_exact(&mut response)?;
-    match i32::from_ne_bytes([response[16], response[17], response[18], response[19]]) {
-        0 => Ok(()),
-        error => Err(io::Error::from_raw_os_error(-error)),
-    }
+    quorate_netlink::reset_connections(placement.ip)
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ mod session;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+pub(crate) use clusterd_base::floating_address as stored;
 use floating_core::{Fitness, Offer, Readiness};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use quorate_daemon::Metrics;
@@ -100,12 +101,4 @@ impl Floating {
             () = session::run_all(&self, certified.subscribe()) => {}
         }
     }
-}
-
-/// The stored setting; `None` also if it is invalid.
-///
-/// # Errors
-/// A config store error.
-pub(crate) async fn stored(node: &LocalNode) -> crate::error::Result<Setting> {
-    Ok(node.store.get(PATH).await?.and_then(|file| FloatingAddress::parse(&file.content).ok()))
 }

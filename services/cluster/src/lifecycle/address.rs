@@ -6,15 +6,14 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use clusterd_base::addresses::{is_local, of_name};
 use quorate_daemon::scoped::{self, ScopedIp};
 use quorate_types::Reason;
 
-use crate::{checks::Checks, error::Result};
+use crate::checks::Checks;
 
 /// UDP port of link 0. Link N uses this port plus N.
 const RING_PORT: u16 = 5405;
-/// Timeout of a name lookup.
-const LOOKUP: Duration = Duration::from_secs(5);
 
 /// Resolves `named` and checks that each address is local. An empty list selects the node's own address, and an
 /// empty string skips a link number.
@@ -131,29 +130,6 @@ async fn lookup(
         ),
     }
     address.map(ScopedIp::from)
-}
-
-/// Resolves a host name or an IP literal. Empty if the lookup fails or times out.
-pub(crate) async fn of_name(name: &str) -> Vec<IpAddr> {
-    if let Some(ip) = scoped::ip_of(name) {
-        return vec![ip];
-    }
-    match tokio::time::timeout(LOOKUP, tokio::net::lookup_host((name, 0))).await {
-        Ok(Ok(found)) => found.map(|found| found.ip()).collect(),
-        Ok(Err(_)) | Err(_) => Vec::new(),
-    }
-}
-
-/// Tests whether the address is local by binding to it. Unlike the interface list, this covers all of 127.0.0.0/8.
-pub(crate) fn is_local(address: IpAddr) -> Result<(), std::io::Error> {
-    if quorate_daemon::interfaces::is_floating(address)? {
-        return Err(std::io::Error::other("it is the cluster's floating address"));
-    }
-    if scoped::needs_zone(address) {
-        let is_listed = quorate_daemon::interfaces::configured()?.iter().any(|own| own.address == address);
-        return if is_listed { Ok(()) } else { Err(ErrorKind::AddrNotAvailable.into()) };
-    }
-    UdpSocket::bind(SocketAddr::new(address, 0)).map(drop)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use clusterd_certificates::fault::{Fault, Wanted};
 use quorate_client::{Changes, Event, Watch};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::floating_address::FloatingAddress;
@@ -18,12 +19,7 @@ use tonic::Code;
 
 use super::{adopt, rekey, remove::record, replace, separate};
 use crate::{
-    LocalNode,
-    certificates::{
-        authority,
-        fault::{Fault, Wanted},
-    },
-    corosync,
+    LocalNode, authority, corosync,
     error::{Context as _, Error, Result},
     floating,
 };

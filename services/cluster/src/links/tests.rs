@@ -14,7 +14,7 @@ use quorate_proto::{
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::procedure::{CONF_PATH, Procedures};
+use crate::{corosync::COROSYNC_CONF, procedure::Procedures};
 
 const CONF: &str = "totem {\n version: 2\n cluster_name: lab\n config_version: 4\n}\nnodelist {\n node {\n name: hp1\n \
                     nodeid: 1\n ring0_addr: 10.0.0.1\n }\n node {\n name: hp2\n nodeid: 2\n ring0_addr: 10.0.0.2\n }\n}\n\
@@ -39,7 +39,7 @@ struct Daemon {
 impl Cluster {
     fn new() -> Self {
         let (directory, store) = (tempfile::tempdir().unwrap(), FakeStore::default());
-        store.put(CONF_PATH, CONF);
+        store.put(COROSYNC_CONF, CONF);
         let _server = store.serve(&Root::new(directory.path()));
         Self { directory, store, nodes_online: AtomicUsize::new(2), _server }
     }
@@ -55,7 +55,7 @@ impl Cluster {
                 stop.cancel();
                 return Box::pin(std::future::pending());
             }
-            let mut nodes = facts(&ClusterConf::parse(&store.text(CONF_PATH).unwrap()).unwrap());
+            let mut nodes = facts(&ClusterConf::parse(&store.text(COROSYNC_CONF).unwrap()).unwrap());
             nodes.truncate(nodes_online);
             Box::pin(async { Ok(ExamineClusterResponse { nodes, ..ExamineClusterResponse::default() }) })
         });
@@ -67,7 +67,7 @@ impl Cluster {
 
     /// `config_version`, and the address of hp1 on each link.
     fn state(&self) -> (u64, Vec<String>) {
-        let conf = ClusterConf::parse(&self.store.text(CONF_PATH).unwrap()).unwrap();
+        let conf = ClusterConf::parse(&self.store.text(COROSYNC_CONF).unwrap()).unwrap();
         (conf.totem.config_version, conf.nodes[0].addresses.values().cloned().collect())
     }
 }
@@ -143,11 +143,12 @@ async fn a_file_that_was_replaced_during_the_downtime_is_left_alone() {
     let first = cluster.start(Some(2));
     let id = first.begin(move_to("10.1.0")).await.unwrap();
     first.shutdown.cancelled().await;
-    let replaced = cluster.store.text(CONF_PATH).unwrap().replace("config_version: 6", "config_version: 9");
-    cluster.store.put(CONF_PATH, &replaced);
+    let replaced =
+        cluster.store.text(COROSYNC_CONF).unwrap().replace("config_version: 6", "config_version: 9");
+    cluster.store.put(COROSYNC_CONF, &replaced);
 
     assert_eq!(cluster.start(None).result(&id).await.unwrap_err().reason(), Some(Reason::ConfReplaced));
-    assert_eq!(cluster.store.text(CONF_PATH), Some(replaced));
+    assert_eq!(cluster.store.text(COROSYNC_CONF), Some(replaced));
 }
 
 #[tokio::test]
@@ -198,7 +199,7 @@ async fn a_journal_of_format_1_is_resumed_unless_it_is_old_or_from_another_clust
         let mut record: serde_json::Value = serde_json::from_str(journal).unwrap();
         (record["last_active"], record["cluster"]) = (last_active.into(), in_cluster.into());
         let cluster = Cluster::new();
-        cluster.store.put(CONF_PATH, record["state"]["pending"]["write"]["text"].as_str().unwrap());
+        cluster.store.put(COROSYNC_CONF, record["state"]["pending"]["write"]["text"].as_str().unwrap());
         let directory = cluster.directory.path().join("journal");
         std::fs::create_dir(&directory).unwrap();
         let id = record["id"].as_str().unwrap();

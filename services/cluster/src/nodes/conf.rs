@@ -3,6 +3,7 @@
 //! With quorum the file goes through the config store. Without, it replaces the local file, and configd writes it to the store
 //! once the ring has formed with it.
 
+use clusterd_health::conf_problem;
 use corosync_conf::ClusterConf;
 use quorate_daemon::scoped;
 use quorate_proto::{cluster::v1::GetConfResponse, config::v1::get_status_response::State};
@@ -13,7 +14,6 @@ use crate::{
     LocalNode,
     checks::Checks,
     corosync::{self, COROSYNC_CONF, CurrentConf},
-    diagnostics::facts,
     error::{Context as _, Error, Result},
     lifecycle::{address, rekey},
     procedure::Store,
@@ -77,7 +77,7 @@ pub(super) async fn install_locally(node: &LocalNode, text: &str, user: &str) ->
     let version = new.totem.config_version;
     if local_text != text {
         require_newer(&current.conf, version, &what)?;
-        let problem = facts::problem(node, text).await;
+        let problem = conf_problem(node, text).await;
         if !problem.is_empty() {
             return Err(Error::new(
                 Code::FailedPrecondition,

@@ -32,8 +32,9 @@ use super::{
     plan::{Change, Plan},
 };
 use crate::{
+    corosync::COROSYNC_CONF,
     error::{Error, Result},
-    procedure::{self, CONF_LOCK, CONF_PATH, Context, Procedure, Store},
+    procedure::{self, CONF_LOCK, Context, Procedure, Store},
 };
 
 /// The lock that allows one restore at a time.
@@ -81,7 +82,7 @@ impl Restore {
             total: plan.changes.len(),
             applied: 0,
             version: 0,
-            writes_corosync_conf: plan.changes.iter().any(|change| change.path == CONF_PATH),
+            writes_corosync_conf: plan.changes.iter().any(|change| change.path == COROSYNC_CONF),
             standalone,
             interim_limits: raises_limits.then_some(InterimLimits { previous, version: None }),
         };

@@ -16,7 +16,7 @@ use quorate_formats::{
 use quorate_proto::cluster::v1::RestoreChangeKind as ChangeKind;
 
 use super::{capacity, identity};
-use crate::procedure::CONF_PATH;
+use crate::corosync::COROSYNC_CONF;
 
 /// Selects the paths to restore.
 #[derive(Debug, Clone, Default)]
@@ -34,7 +34,7 @@ pub(super) struct Selection {
 impl Selection {
     pub(super) fn contains(&self, path: &str) -> bool {
         // Removed nodes may still have an earlier ring key.
-        let belongs_to_ring = [CONF_PATH, RING_KEY_PATH, DEVICE_CREDENTIALS_PATH].contains(&path);
+        let belongs_to_ring = [COROSYNC_CONF, RING_KEY_PATH, DEVICE_CREDENTIALS_PATH].contains(&path);
         self.covers(path) && (self.corosync_conf || !belongs_to_ring) && !is_runtime_state(path)
     }
 
@@ -139,8 +139,8 @@ impl Plan {
     /// Reports a `corosync.conf` that configd would reject halfway through the restore.
     fn validate_corosync_conf(&mut self, current: &Snapshot, selection: &Selection) {
         let parse = |content: &Bytes| ClusterConf::parse(std::str::from_utf8(content).ok()?).ok();
-        let Some(change) = self.changes.iter().find(|change| change.path == CONF_PATH) else { return };
-        let active = match current.get(CONF_PATH).map(|entry| &entry.node) {
+        let Some(change) = self.changes.iter().find(|change| change.path == COROSYNC_CONF) else { return };
+        let active = match current.get(COROSYNC_CONF).map(|entry| &entry.node) {
             Some(Node::File(content)) if !selection.standalone => parse(content).map(|conf| conf.totem),
             _ => None,
         };
@@ -155,7 +155,7 @@ impl Plan {
             }
             _ => return,
         };
-        self.conflict(CONF_PATH, &problem);
+        self.conflict(COROSYNC_CONF, &problem);
     }
 
     /// Orders the changes so that no limit stops them halfway: shrinking files first, the backup's `limits.cfg` last. If that is
@@ -382,7 +382,7 @@ mod tests {
                  quorum {{\n provider: corosync_votequorum\n}}\n"
             );
             let entry = Entry { node: Node::File(text.into()), version: 7, modified: 0 };
-            Snapshot::from([(CONF_PATH.to_owned(), entry)])
+            Snapshot::from([(COROSYNC_CONF.to_owned(), entry)])
         };
         let current = conf("lab", 5, "a");
         let standalone = Selection { corosync_conf: true, standalone: true, prefix: None, also: Vec::new() };
@@ -391,7 +391,7 @@ mod tests {
             (conf("lab", 4, "a"), 1),
             (conf("lab", 5, "b"), 1),
             (conf("other", 6, "a"), 1),
-            (snapshot(&[(CONF_PATH, Some("x"))]), 1),
+            (snapshot(&[(COROSYNC_CONF, Some("x"))]), 1),
             (conf("lab", 5, "a"), 0),
             (conf("lab", 6, "a"), 0),
         ] {

@@ -20,11 +20,12 @@ use std::{
     io,
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
-    process::{ExitCode, Stdio},
+    process::ExitCode,
     time::Duration,
 };
 
-use quorate_daemon::{Root, atomic_file, node_update::UpdateConfig, shutdown::SUPERVISED, telemetry::chain};
+use clusterd_base::detached;
+use quorate_daemon::{Root, atomic_file, node_update::UpdateConfig, telemetry::chain};
 use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use update_core::{Job, JobKind, Output};
@@ -167,7 +168,7 @@ impl Jobs {
                     .to_owned(),
             );
         }
-        let mut command = detached(self.has_systemd, &unit)?;
+        let mut command = detached::command(self.has_systemd, &unit)?;
         command.args([FLAG, kind.word(), id]).arg(std::path::absolute(self.root.as_path())?);
         let mut child = command.spawn()?;
         loop {
@@ -205,22 +206,6 @@ impl Jobs {
             serde_json::to_vec(&Format::V1.marked(&Outcome { failure }))?,
         )
     }
-}
-
-/// Runs clusterd's program in a process that outlives the daemon. `unit` has the options for `systemd-run`.
-pub(crate) fn detached(has_systemd: bool, unit: &[String]) -> io::Result<tokio::process::Command> {
-    // The kernel marks the path of a program that a package has replaced.
-    let program = env::current_exe()?;
-    let program =
-        program.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map_or(&*program, Path::new);
-    let mut command =
-        tokio::process::Command::new(if has_systemd { Path::new("systemd-run") } else { program });
-    if has_systemd {
-        command.args(["--quiet", "--collect"]).args(unit).arg("--").arg(program);
-    }
-    command.env_remove(SUPERVISED).env_remove("NOTIFY_SOCKET");
-    command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
-    Ok(command)
 }
 
 /// Describes an error in node.toml without its values, which only root may read.

@@ -28,10 +28,7 @@ use tonic_health::pb::{
 use update_core::{Facts, Local, Maintenance, Member, Report};
 
 use super::{Updates, convert, job, locks};
-use crate::{
-    error::{Error, Result},
-    lifecycle::overview,
-};
+use crate::error::{Error, Result};
 
 /// Deadline of a query.
 pub(super) const QUERY: Duration = Duration::from_secs(15);
@@ -119,12 +116,12 @@ impl Updates {
             }
         }));
         let (core, others, votes, store) = tokio::join!(
-            overview::node(node),
+            clusterd_health::core_daemons(node),
             others,
             node.daemons.quorum_status(),
             node.daemons.store_status()
         );
-        let unhealthy = core.daemons.iter().filter(|daemon| !daemon.serving);
+        let unhealthy = core.iter().filter(|daemon| !daemon.serving);
         let mut problems: Vec<String> =
             unhealthy.map(|daemon| format!("{}: {}", daemon.name, daemon.reason)).collect();
         let votes = votes.unwrap_or_default();

@@ -1,0 +1,31 @@
+//! What the parts of clusterd share. It knows none of them, and cannot change this node's membership.
+//!
+//! | module | holds |
+//! |---|---|
+//! | `access.rs`, `daemons.rs` | [`NodeAccess`]: calls to this node's other daemons, and to the other nodes |
+//! | `addresses.rs` | name resolution, and which addresses are local |
+//! | `caller.rs` | the authenticated caller |
+//! | `error.rs`, `checks.rs` | a failure with its gRPC code and reason; preconditions that are reported together |
+//! | `procedure/` | the journaled runner of procedures, and `ProcedureService` |
+//! | `copies.rs` | the check that the copies of corosync.conf agree |
+//! | `files.rs`, `read_cache.rs` | this node's files; the files that the periodic examination need not read again |
+//! | `detached.rs` | a process that outlives the daemon |
+
+mod access;
+pub mod addresses;
+pub mod caller;
+pub mod checks;
+pub mod copies;
+pub mod daemons;
+pub mod detached;
+pub mod error;
+pub mod files;
+pub mod procedure;
+pub mod read_cache;
+
+pub use self::access::{NodeAccess, floating_address};
+
+/// The daemon's name, as in its socket and its state directory.
+pub const NAME: &str = "clusterd";
+/// The path of corosync.conf in the config store.
+pub const COROSYNC_CONF: &str = "corosync.conf";

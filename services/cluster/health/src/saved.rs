@@ -1,0 +1,89 @@
+//! `findings.json`: the list of findings across a restart, so that each keeps its start.
+
+use std::path::Path;
+
+use clusterd_base::{
+    error::{Error, Result},
+    files,
+};
+use quorate_daemon::findings::Finding;
+use quorate_state::Format;
+use serde::{Deserialize, Serialize};
+
+use super::merge::at;
+
+/// In clusterd's state directory.
+pub(super) const FILE: &str = "findings.json";
+
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    findings: Vec<Entry>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    id: String,
+    node: String,
+    object: String,
+    severity: i32,
+    since: i64,
+    check: String,
+    reason: String,
+    way_out: String,
+}
+
+pub(super) fn read(path: &Path) -> Result<Vec<Finding>> {
+    let Some(content) = files::read(path)? else { return Ok(Vec::new()) };
+    let saved = Format::V1.parse::<Saved>(path.display(), &content);
+    let finding = |Entry { id, node, object, severity, since, check, reason, way_out }| Finding {
+        id,
+        node,
+        object,
+        severity,
+        since: Some(at(since)),
+        check,
+        reason,
+        way_out,
+        mute: None,
+    };
+    Ok(saved.map_err(|error| Error::internal(error.to_string()))?.findings.into_iter().map(finding).collect())
+}
+
+/// Leaves a file of a newer release unchanged.
+pub(super) fn write(path: &Path, findings: Vec<Finding>) -> Result<()> {
+    Format::V1.check_file(path)?;
+    let entry = |Finding { id, node, object, severity, since, check, reason, way_out, .. }| Entry {
+        id,
+        node,
+        object,
+        severity,
+        since: since.unwrap_or_default().seconds,
+        check,
+        reason,
+        way_out,
+    };
+    let saved = Saved { findings: findings.into_iter().map(entry).collect() };
+    let content = serde_json::to_vec(&Format::V1.marked(&saved));
+    files::replace(path, &content.map_err(|error| Error::internal(error.to_string()))?, files::PRIVATE)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    const VERSION_1: &str = r#"{"format_version":1,"findings":[{"id":"DISK_FULL","node":"a","object":"","severity":3,"since":7,"check":"nodes/a/","reason":"r","way_out":"w"}]}"#;
+
+    #[test]
+    fn version_1_is_read_and_written_and_a_newer_file_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FILE);
+        fs::write(&path, VERSION_1).unwrap();
+        write(&path, read(&path).unwrap()).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), VERSION_1);
+
+        fs::write(&path, r#"{"format_version":2}"#).unwrap();
+        assert!(write(&path, Vec::new()).is_err() && read(&path).is_err());
+    }
+}
