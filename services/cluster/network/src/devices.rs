@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_daemon::Root;
-use quorate_formats::storage::Storage;
+use quorate_formats::storage::{Storage, StorageKind};
 
 use super::below;
 
@@ -61,7 +61,7 @@ pub(super) fn timeouts(root: &Root, storages: &[Storage]) -> Vec<Timeout> {
         let place = "the options of 'rbd map' or the mount, and repeat that";
         add(&format!("the Ceph client {name}"), setting, place, seconds);
     }
-    for storage in storages.iter().filter(|storage| storage.kind == "rbd") {
+    for storage in storages.iter().filter(|storage| storage.kind() == StorageKind::Rbd) {
         // The file that guestd gives to QEMU and `rbd` (`rbd/client.rs` of `quorate-storage`).
         let conf = read(&root.run_dir().join("storage").join(&storage.name), "ceph.conf");
         for setting in ["rados_osd_op_timeout", "osd_request_timeout"] {

@@ -9,7 +9,10 @@ use std::{
 
 use procfs_core::process::MountInfo;
 use quorate_daemon::Root;
-use quorate_formats::{storage::Storage, syntax::text};
+use quorate_formats::{
+    storage::{Storage, StorageKind},
+    syntax::text,
+};
 
 use super::below;
 
@@ -235,11 +238,12 @@ pub(super) fn of_tables(mountinfo: &str, mountstats: &str) -> io::Result<Vec<Mou
 
 /// The hosts in a storage's definition, each with its port.
 pub(super) fn hosts(storage: &Storage) -> Vec<(String, u16)> {
-    let (key, port) = match storage.kind.as_str() {
-        "nfs" => ("server", 2049),
-        "cifs" => ("server", 445),
-        "pbs" => ("server", 8007),
-        "rbd" | "cephfs" => ("monhost", 3300),
+    let (key, port) = match storage.kind() {
+        StorageKind::Nfs => ("server", 2049),
+        StorageKind::Cifs => ("server", 445),
+        StorageKind::Rbd | StorageKind::CephFs => ("monhost", 3300),
+        // Other programs may use a backup server or an iSCSI portal, although guestd supports neither type.
+        StorageKind::Unknown if storage.kind == "pbs" => ("server", 8007),
         _ => ("portal", 3260),
     };
     let split = |host: &str| {

@@ -12,7 +12,10 @@ use quorate_daemon::{
     Root,
     network_interlock::{Announcement, Side, announce, announced},
 };
-use quorate_formats::{paths, replication, storage::Storage};
+use quorate_formats::{
+    paths, replication,
+    storage::{Storage, StorageKind},
+};
 use quorate_proto::guest::v1::{GuestState, GuestStatus};
 use tokio::time::{Instant, sleep};
 
@@ -166,7 +169,8 @@ fn is_served_by(storage: &Storage, node: &str, kernel: &Snapshot) -> bool {
         Ok(ip) => kernel.links.values().flat_map(Link::networks).any(|network| network.addr() == ip),
         Err(_) => host.split('.').next().is_some_and(|label| label.eq_ignore_ascii_case(node)),
     };
-    !matches!(&*storage.kind, "rbd" | "cephfs") && mounts::hosts(storage).iter().any(|(host, _)| is_own(host))
+    !matches!(storage.kind(), StorageKind::Rbd | StorageKind::CephFs)
+        && mounts::hosts(storage).iter().any(|(host, _)| is_own(host))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use quorate_daemon::Root;
 use quorate_formats::{
     guest::references::is_disk_key,
     paths,
-    storage::{Storage, StorageConfig},
+    storage::{Storage, StorageConfig, StorageKind},
     syntax::{property, section, text},
 };
 use quorate_proto::config::v1::Guest;
@@ -177,14 +177,15 @@ pub(super) async fn risks(
 /// The Ceph storages to which a guest writes. Their monitors can set timeouts that no file on the host shows.
 fn rbd_storages(config: &str, storages: &StorageConfig) -> Vec<String> {
     let storage = |source: String| Some(source.split_once(':')?.0.to_owned());
-    let is_rbd = |name: &String| storages.get(name).is_some_and(|storage| storage.kind == "rbd");
+    let is_rbd = |name: &String| storages.get(name).is_some_and(|storage| storage.kind() == StorageKind::Rbd);
     writable_sources(config).into_iter().filter_map(storage).filter(is_rbd).collect()
 }
 
 /// The addresses of the host's storage servers; `None` if one is unknown. The mount table has those of shares.
 fn servers(root: &Root, table: &Mounts, enabled: &[Storage]) -> Option<Vec<IpAddr>> {
     let connected = devices::servers(root).into_iter().chain(table.servers(root).into_iter().map(Ok));
-    let monitors = enabled.iter().filter(|storage| storage.kind == "rbd").flat_map(mounts::hosts);
+    let monitors =
+        enabled.iter().filter(|storage| storage.kind() == StorageKind::Rbd).flat_map(mounts::hosts);
     let hosts = connected.map(|server| server.ok().map(|it| it.1)).chain(monitors.map(|it| Some(it.0)));
     hosts.map(|host| quorate_daemon::scoped::ip_of(&host?)).collect()
 }

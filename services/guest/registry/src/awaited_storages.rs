@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_daemon::status;
-use quorate_formats::{
-    guest::{VmConfig, VolumeId, references},
-    settings::STORAGE,
-};
+use quorate_formats::guest::{VmConfig, VolumeId, references};
 use quorate_types::Reason;
 use tonic::{Code, Status};
 
@@ -55,7 +52,7 @@ impl Offline {
 /// `None` also for a storage that is disabled, unknown or unsupported: the start reports that.
 async fn probe(registry: &Registry, name: &str, volume: Option<&VolumeId>) -> Option<Status> {
     let entry = registry.storages.storage_entry(name).await.ok()?;
-    if !entry.is_for(&registry.node) || !STORAGE.implements(&entry.kind) {
+    if !entry.is_for(&registry.node) || !entry.kind().is_supported() {
         return None;
     }
     let error = match volume {

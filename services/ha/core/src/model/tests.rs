@@ -209,13 +209,16 @@ fn a_vm_that_writes_without_a_lock_between_hosts_needs_a_watchdog() {
     let mut lab = Lab::new();
     lab.write(
         "storage.cfg",
-        "nfs: nas\n\nnfs: blind\n\toptions soft,nolock\n\ncifs: smb\n\nrbd: ceph\n\nlvm: san\n\tvgname a\n\tshared 1\n\n\
+        "nfs: nas\n\nnfs: blind\n\toptions soft,nolock\n\nnfs: old\n\toptions vers=3\n\n\
+         iscsi: lun\n\tshared 1\n\ncifs: smb\n\nrbd: ceph\n\nlvm: san\n\tvgname a\n\tshared 1\n\n\
          lvm: accepted\n\tvgname b\n\tshared 1\n\timage-locking 0\n",
     );
     for (disk, needs_watchdog) in [
         ("nas:100/vm-100-disk-0.raw", false),
         ("ceph:vm-100-disk-0", false),
         ("blind:100/vm-100-disk-0.raw", true),
+        ("old:100/vm-100-disk-0.raw", true),
+        ("lun:vm-100-disk-0", true),
         ("smb:100/vm-100-disk-0.raw", true),
         ("smb:100/vm-100-disk-0.raw,ro=1", false),
         ("smb:iso/a.iso,media=cdrom", false),
