@@ -11,7 +11,7 @@ use quorate_types::{Reason, Vmid};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use crate::{error::Error, ops::power::start::StartOptions, registry::Guests};
+use crate::{error::Error, registry::Guests};
 
 /// The wait of a request. It ends before the deadlines of `qm start` and of a migration.
 pub(crate) const WAIT: Duration = Duration::from_secs(45);
@@ -20,17 +20,6 @@ const HA_WAIT: Duration = Duration::from_secs(10);
 /// The wait of a guest that has run before; it outlasts a trial and its rollback.
 const RESTART_WAIT: Duration = Duration::from_secs(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// [`admit`] for a start.
-pub(crate) async fn admit_start(
-    guests: &Guests,
-    vmid: Vmid,
-    options: &StartOptions,
-) -> Result<Announcement, Error> {
-    let has_run = options.was_running || options.is_restart || options.stays_starting;
-    let limit = if has_run { RESTART_WAIT } else { WAIT };
-    admit(guests, vmid, if options.for_ha { HA_WAIT } else { limit }).await
-}
 
 /// How long an admission waits for a trial.
 pub(crate) fn wait_of(intent: Intent, caller: Caller) -> Duration {

@@ -22,7 +22,6 @@ use quorate_types::{GuestKind, Vmid};
 use super::advice;
 use crate::{
     error::{Error, HostError, VolumeError},
-    ops::power::start::StartOptions,
     registry::Guests,
 };
 
@@ -57,10 +56,11 @@ pub(crate) async fn check_settings(
     vmid: Vmid,
     kind: GuestKind,
     config: &VmConfig,
-    options: &StartOptions,
+    for_ha: bool,
+    was_running: bool,
 ) -> Result<Vec<Finding>, Error> {
     if let Err(error) = check(vmid, kind, config)
-        && !(options.was_running || options.for_ha && has_run_under_ha(guests, vmid).await?)
+        && !(was_running || for_ha && has_run_under_ha(guests, vmid).await?)
     {
         return Err(error);
     }

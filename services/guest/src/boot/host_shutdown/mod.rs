@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 
 use super::onboot;
 use crate::{
+    admit::Caller,
     error::Error,
     ha::fence::{is_fenced, kill_fenced},
     ops::power::{hookscript, stop},
@@ -132,7 +133,7 @@ async fn shut_down(guests: &Guests, vmid: Vmid, timeout: Duration) -> Option<Str
 async fn power_down(guests: &Guests, vmid: Vmid, timeout: Duration) -> Result<bool, Error> {
     if is_fenced(guests, vmid) {
         // Another node may have taken it over, so it must not run again.
-        return stop::stop(guests, vmid, true, true).await;
+        return stop::stop(guests, vmid, Caller::HA.skipping_lock()).await;
     }
     let guest_lock = guests.lock_guest(vmid).await;
     if let Some(vm) = guests.vm(vmid) {

@@ -388,7 +388,7 @@ async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<bool, Error> {
             return Ok(false);
         }
         let options = StartOptions { is_restart: true, ..StartOptions::default() };
-        let started = start::start_holding_lock(guests, vmid, options).await;
+        let started = start::start_holding_lock(guests, vmid, &guest_lock, options).await;
         drop(guest_lock);
         match started {
             Err(Error::Locked { lock, .. })

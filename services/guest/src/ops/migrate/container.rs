@@ -4,8 +4,6 @@
 //! commit, otherwise the source. A start removes the key in the transaction that takes the lease, so the restart survives a crash
 //! and happens once.
 
-use std::sync::Arc;
-
 use guest_core::container;
 use guest_core::container::Device;
 use guestd_volumes::{is_shared, lacks_plugin};
@@ -23,10 +21,10 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::ID;
 use crate::{
+    admit::Admitted,
     error::{Error, VolumeError},
-    ha,
     ops::power::start::{self, StartOptions},
-    registry::{Guests, LoadedConfig},
+    registry::Guests,
 };
 
 /// The key that says that the container is to be started when its migration is over.
@@ -106,20 +104,16 @@ async fn container_volumes(
     Ok((volumes, obstacles))
 }
 
-/// Ends the part of a migration in a container that this node owns, and starts it if it ran before. Needs the guest lock.
-pub(crate) async fn finish_container_migration(
-    guests: &Arc<Guests>,
-    vmid: Vmid,
-    id: &str,
-    mut loaded: LoadedConfig,
-) -> Result<(), Error> {
-    if let Some(found) = loaded.config.get(ID)
+/// Ends the part of a migration in a container that this node owns, and starts it if it ran before.
+pub(crate) async fn finish_container_migration(guest: &mut Admitted<'_>, id: &str) -> Result<(), Error> {
+    let (guests, vmid) = (&guest.guests().shared(), guest.vmid());
+    if let Some(found) = guest.config.get(ID)
         && found != id
     {
         let reason = format!("its configuration is locked by migration '{found}'");
         return Err(Error::MigrationMismatch { vmid: vmid.get(), reason });
     }
-    if let Some(container) = guests.containers.get(vmid).filter(|_| loaded.config.flag(RESTART))
+    if let Some(container) = guests.containers.get(vmid).filter(|_| guest.config.flag(RESTART))
         && let Some(shutdown_deadline) = container.shutdown_deadline()
     {
         // The migration was aborted during the shutdown, which cannot be cancelled.
@@ -128,25 +122,19 @@ pub(crate) async fn finish_container_migration(
         }
         container.terminate().await?;
     }
-    if loaded.config.remove(ID).is_some() {
-        loaded.config.remove("lock");
+    if guest.config.remove(ID).is_some() {
+        guest.config.remove("lock");
     }
     // Only the HA agent starts its guests.
-    if guests.containers.get(vmid).is_some() || ha::state_of(guests, vmid).await?.is_managed {
-        loaded.config.remove(RESTART);
+    if guests.containers.get(vmid).is_some() || guest.ha().await?.is_managed {
+        guest.config.remove(RESTART);
     }
-    let text = loaded.config.to_string();
-    guests.save_config(vmid, &loaded, text).await?;
-    if !loaded.config.flag(RESTART) {
+    guest.save().await?;
+    if !guest.config.flag(RESTART) {
         return Ok(());
     }
-    match start::start_holding_lock(
-        guests,
-        vmid,
-        StartOptions { was_running: true, ..StartOptions::default() },
-    )
-    .await
-    {
+    let options = StartOptions { was_running: true, ..StartOptions::default() };
+    match start::start_holding_lock(guests, vmid, guest.guest_lock(), options).await {
         // The caller retries.
         Err(error) if error.is_retryable() => Err(error),
         Err(error) => {
@@ -158,10 +146,9 @@ pub(crate) async fn finish_container_migration(
                     format!("guest {vmid} failed to start after its migration: {error}"),
                 )
                 .await;
-            let mut loaded = guests.load_latest_config(vmid).await?;
-            loaded.config.remove(RESTART);
-            let text = loaded.config.to_string();
-            guests.save_config(vmid, &loaded, text).await
+            guest.reload().await?;
+            guest.config.remove(RESTART);
+            guest.save().await
         }
         Ok(()) => Ok(()),
     }

@@ -17,6 +17,7 @@ use super::{
     mismatch, volumes::map_volumes,
 };
 use crate::{
+    admit::{Caller, Intent, admit, admit_incoming},
     checks,
     error::Error,
     ha,
@@ -35,14 +36,10 @@ pub(crate) async fn start_incoming(
 ) -> Result<StartIncomingResponse, Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     check_id(&request.migration_id)?;
-    let _guest_lock = guests.lock_guest(vmid).await;
-    if guests.vm(vmid).is_some() {
-        return Err(Error::Running(vmid.get()));
-    }
     let config = VmConfig::parse(&request.config);
     let mut config = config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
     check_config(vmid, &config, &request.migration_id)?;
-    let _no_trial = checks::network_trial::admit(guests, vmid, checks::network_trial::WAIT).await?;
+    let _admitted = admit_incoming(guests, vmid).await?;
     let had_qcow2_variables = mirror_targets::has_qcow2_variables(&config);
     map_volumes(&mut config, &request.volumes)?;
     // A source of release 0.1.0 sends only the machine type, which then selects that release's hardware.
@@ -115,20 +112,19 @@ pub(crate) async fn resume(
     stay_paused: bool,
     keep_lock: bool,
 ) -> Result<(), Error> {
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = guests.load_latest_config(vmid).await?;
-    if loaded.kind == GuestKind::Container {
-        return finish_container_migration(guests, vmid, id, loaded).await;
+    let mut guest = admit(guests, vmid, Intent::Configure, Caller::Recovery).await?;
+    if guest.kind == GuestKind::Container {
+        return finish_container_migration(&mut guest, id).await;
     }
     let vm = guests.vm(vmid);
     let incoming = vm.as_ref().and_then(|vm| vm.run_state().incoming);
-    let is_unlocked = loaded.config.get(ID).is_none();
+    let is_unlocked = guest.config.get(ID).is_none();
     if is_unlocked && incoming.is_none() {
         // A retry of a completed request.
         return Ok(());
     }
     if !is_unlocked {
-        check_config(vmid, &loaded.config, id)?;
+        check_config(vmid, &guest.config, id)?;
     }
     if incoming.as_ref().is_some_and(|incoming| incoming != id) {
         return Err(mismatch(vmid, "its QEMU on this node does not belong to this migration"));
@@ -154,15 +150,15 @@ pub(crate) async fn resume(
             if let Err(error) = mirror_targets::remove(&vm).await {
                 tracing::warn!(vmid = vmid.get(), %error, "cannot delete the block nodes of a migration");
             }
-            if incoming.is_some() && has_local_disks(guests, &loaded.config).await {
-                guestd_qemu::agent::trim_after_copy(vm, &loaded.config);
+            if incoming.is_some() && has_local_disks(guests, &guest.config).await {
+                guestd_qemu::agent::trim_after_copy(vm, &guest.config);
             }
         }
         // The lease came with the commit, but the process has since exited.
         None => lease::release(guests, vmid).await,
     }
     sync::migration_ended(guests, vmid).await;
-    if keep_lock || is_unlocked { Ok(()) } else { super::remove_lock(guests, vmid, &mut loaded).await }
+    if keep_lock || is_unlocked { Ok(()) } else { super::remove_lock(&mut guest).await }
 }
 
 /// Whether a live migration copies disks of this VM.

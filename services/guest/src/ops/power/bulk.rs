@@ -17,7 +17,7 @@ use super::{
     start::{self, StartOptions},
     stop,
 };
-use crate::{error::Error, ha, registry::Guests, task::ProgressSink};
+use crate::{admit::Caller, error::Error, ha, registry::Guests, task::ProgressSink};
 
 /// One run over many guests.
 pub(crate) struct Bulk {
@@ -77,7 +77,7 @@ impl Bulk {
             let (guests, progress) = (&self.guests, &self.progress);
             let shut_down = |(vmid, timeout): (Vmid, Duration)| async move {
                 progress.log(format!("shutting down guest {vmid}"));
-                (vmid, stop::shut_down(guests, vmid, timeout, request.force_stop, false, false).await)
+                (vmid, stop::shut_down(guests, vmid, timeout, request.force_stop, Caller::USER).await)
             };
             let all = join_all(first.into_iter().map(shut_down).collect::<Vec<_>>());
             let outcomes = self.cancelled.run_until_cancelled(all).await;

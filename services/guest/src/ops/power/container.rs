@@ -18,14 +18,15 @@ use crate::{
     replication::sync,
 };
 
-/// Turns a configuration into that of the next start, and returns whether it has changed.
-pub(super) fn update_config(config: &mut VmConfig, options: &StartOptions) -> Result<bool, Error> {
+/// Turns a configuration into that of the next start.
+pub(super) fn update_config(config: &mut VmConfig, options: &StartOptions) -> Result<(), Error> {
     if options.paused {
         let reason = "a container cannot be started paused".to_owned();
         return Err(Error::InvalidField { field: "paused", reason });
     }
-    let is_applied = keeping_volumes(config, |config| apply_supported_pending(GuestKind::Container, config));
-    Ok(is_applied | config.remove(migrate::container::RESTART).is_some())
+    keeping_volumes(config, |config| apply_supported_pending(GuestKind::Container, config));
+    config.remove(migrate::container::RESTART);
+    Ok(())
 }
 
 /// Starts LXC, under a guard if the container has the epoch of an HA lease, and returns the PID of its monitor. On failure,

@@ -1,12 +1,12 @@
 //! Suspending, resuming and resetting a running VM.
 
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
 
 use crate::{
+    admit::{Caller, Intent, admit},
     error::Error,
-    ha::fence,
-    registry::{Guests, config::check_lock},
+    registry::Guests,
 };
 
 /// Suspends or resumes a VM.
@@ -14,11 +14,9 @@ pub(crate) async fn set_paused(
     guests: &Guests,
     vmid: Vmid,
     paused: bool,
-    skip_lock: bool,
+    caller: Caller,
 ) -> Result<(), Error> {
-    fence::check_not_suspended(guests, vmid)?;
-    let _guest_lock = guests.lock_guest(vmid).await;
-    check_lock(vmid, &guests.load_vm_config(vmid).await?.config, skip_lock)?;
+    let _guest = admit(guests, (vmid, GuestKind::Vm), Intent::Control, caller).await?;
     let vm = guests.running_vm(vmid)?;
     vm.execute(if paused { "stop" } else { "cont" }, Value::Null).await?;
     vm.query_status().await.map_err(Error::qmp(vmid))?;
@@ -27,10 +25,8 @@ pub(crate) async fn set_paused(
 }
 
 /// Presses the reset button.
-pub(crate) async fn reset(guests: &Guests, vmid: Vmid, skip_lock: bool) -> Result<(), Error> {
-    fence::check_not_suspended(guests, vmid)?;
-    let _guest_lock = guests.lock_guest(vmid).await;
-    check_lock(vmid, &guests.load_vm_config(vmid).await?.config, skip_lock)?;
+pub(crate) async fn reset(guests: &Guests, vmid: Vmid, caller: Caller) -> Result<(), Error> {
+    let _guest = admit(guests, (vmid, GuestKind::Vm), Intent::Control, caller).await?;
     guests.running_vm(vmid)?.execute("system_reset", Value::Null).await?;
     Ok(())
 }

@@ -1,80 +1,71 @@
 //! The transaction that begins a start: it takes the guest's lease, and stores the configuration with which the guest starts.
 
 use quorate_client::Transaction;
-use quorate_formats::{guest::lease::path as lease_path, paths};
-use quorate_types::Vmid;
+use quorate_daemon::status;
+use quorate_formats::paths;
+use quorate_types::Reason;
+use tonic::Code;
 
 use crate::{
+    admit::Admitted,
     error::Error,
     ha::{self, HaState},
-    ops::cloud_init,
-    registry::{Guests, LoadedConfig, lease},
+    registry::lease,
 };
 
 /// Attempts of a transaction that conflicts on the lease file or on the HA resources.
 const ATTEMPTS: usize = 16;
 
-/// Takes a guest's lease, provided that its configuration still has the version of `loaded`. With `is_changed`, the same
-/// transaction stores `loaded.config`.
+/// Takes a guest's lease, and stores its configuration in the same transaction.
 ///
 /// # Errors
-/// [`Error::LeaseHeld`]; [`Error::LeaseInvalid`]; [`Error::HaManaged`] if HA has begun to manage the guest since `ha` was read;
-/// [`Error::ConfigStore`] without quorum, or if `ha` is outdated for a managed guest, whose start the agent retries.
-pub(super) async fn acquire_lease(
-    guests: &Guests,
-    vmid: Vmid,
-    loaded: &LoadedConfig,
-    is_changed: bool,
-    mut ha: HaState,
-) -> Result<(), Error> {
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
+/// [`Error::LeaseHeld`]; [`Error::LeaseInvalid`]; [`Error::HaManaged`] if HA has begun to manage the guest since `ha` was read.
+/// A conflict that makes the start outdated has the reason `VERSION_MISMATCH`, for which the HA agent retries.
+pub(super) async fn acquire_lease(guest: &Admitted<'_>, mut ha: HaState) -> Result<(), Error> {
+    let (guests, vmid) = (guest.guests(), guest.vmid());
+    for _ in 0..ATTEMPTS {
         ha::withdraw_guard_claim(guests, vmid, ha).await?;
         let mut transaction = Transaction::default();
-        let (path, text) = (guests.config_path(loaded.kind, vmid), loaded.config.to_string());
-        // A start that changes nothing must not reformat the file.
-        let mut detached = Vec::new();
-        if is_changed {
-            detached = cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes());
-            transaction.put(path, text, Some(loaded.version));
-        } else {
-            transaction.check(path, loaded.version);
-        }
         lease::stage(guests, vmid, &mut transaction).await?;
         // A guest that is added to HA concurrently would run without a guard.
         transaction.check(paths::HA_RESOURCES, ha.version);
-        match guests.store.transact(transaction).await {
-            Ok(_) => {
-                guests.volumes.discard(&detached).await;
-                return Ok(());
-            }
-            Err(error) if attempt < ATTEMPTS && is_conflict_on(&error, &lease_path(vmid)) => {}
-            // The change may concern only other guests.
-            Err(error)
-                if attempt < ATTEMPTS && !ha.is_managed && is_conflict_on(&error, paths::HA_RESOURCES) =>
-            {
-                ha = ha::check_ha(guests, vmid, false).await?;
-            }
-            Err(error) => return Err(error.into()),
+        match guest.save_with(transaction).await {
+            Err(Error::DigestMismatch(_)) => {}
+            result => return result,
         }
+        let current = ha::state_of(guests, vmid).await?;
+        if current.is_managed && !ha.is_managed {
+            return Err(Error::HaManaged(vmid.get()));
+        }
+        // For a guest outside HA, the change of the resources concerns only other guests.
+        if ha.is_managed && current.version != ha.version
+            || guests.load_config(vmid).await?.version != guest.version
+        {
+            break;
+        }
+        ha.version = current.version;
     }
-}
-
-/// Whether a transaction was rejected because this file was created, changed or deleted since it was read.
-fn is_conflict_on(error: &quorate_client::Error, path: &str) -> bool {
-    let info = quorate_daemon::status::reason(error.status());
-    error.is_conflict()
-        && info.is_some_and(|info| info.metadata.get("path").is_some_and(|found| found == path))
+    let message = format!(
+        "the configuration, the lease or the HA state of guest {vmid} has changed during its start; retry"
+    );
+    Err(status::error(Code::Aborted, Reason::VersionMismatch, message, [("vmid", vmid.to_string())]).into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        ha::check_ha,
+        admit::{Caller, Intent, admit},
+        registry::Guests,
         testing::{FakeStore, guests},
     };
+
+    async fn admitted(guests: &Guests) -> (Admitted<'_>, HaState) {
+        let vmid = quorate_types::Vmid::try_from(100).unwrap();
+        let mut guest = admit(guests, vmid, Intent::Configure, Caller::USER).await.unwrap();
+        let ha = guest.ha().await.unwrap();
+        (guest, ha)
+    }
 
     #[tokio::test]
     async fn an_invalid_lease_is_not_taken_for_a_free_one() {
@@ -82,17 +73,12 @@ mod tests {
         configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
         configd.put("priv/lease/100", "node: hp2\n");
         let (_root, guests) = guests("hp1", &configd);
-        let vmid = Vmid::try_from(100).unwrap();
-        let loaded = guests.load_config(vmid).await.unwrap();
-        let ha = check_ha(&guests, vmid, false).await.unwrap();
+        let (guest, ha) = admitted(&guests).await;
 
-        assert!(matches!(
-            acquire_lease(&guests, vmid, &loaded, false, ha).await,
-            Err(Error::LeaseInvalid(100))
-        ));
+        assert!(matches!(acquire_lease(&guest, ha).await, Err(Error::LeaseInvalid(100))));
         assert_eq!(configd.text("priv/lease/100").unwrap(), "node: hp2\n");
         configd.remove("priv/lease/100");
-        acquire_lease(&guests, vmid, &loaded, false, ha).await.unwrap();
+        acquire_lease(&guest, ha).await.unwrap();
     }
 
     #[tokio::test]
@@ -100,35 +86,38 @@ mod tests {
         let configd = FakeStore::default();
         configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
         let (_root, guests) = guests("hp1", &configd);
-        let vmid = Vmid::try_from(100).unwrap();
-        let loaded = guests.load_config(vmid).await.unwrap();
-        let ha = check_ha(&guests, vmid, false).await.unwrap();
+        let (guest, ha) = admitted(&guests).await;
 
         configd.put(paths::HA_RESOURCES, "vm: 100\n");
-        assert!(matches!(acquire_lease(&guests, vmid, &loaded, false, ha).await, Err(Error::HaManaged(100))));
+        assert!(matches!(acquire_lease(&guest, ha).await, Err(Error::HaManaged(100))));
         assert_eq!(configd.text("priv/lease/100"), None);
 
         configd.put(paths::HA_RESOURCES, "vm: 101\n");
-        acquire_lease(&guests, vmid, &loaded, false, ha).await.unwrap();
-        assert_eq!(lease::holder(&guests, vmid).await.unwrap().0.as_deref(), Some("hp1"));
+        acquire_lease(&guest, ha).await.unwrap();
+        assert_eq!(lease::holder(&guests, guest.vmid()).await.unwrap().0.as_deref(), Some("hp1"));
     }
 
-    #[test]
-    fn a_file_that_was_created_or_deleted_is_a_conflict_too() {
-        use quorate_types::Reason;
-        use tonic::Code;
+    #[tokio::test]
+    async fn a_start_keeps_the_form_of_an_unchanged_file_and_is_retried_by_ha_after_a_concurrent_edit() {
+        const PATH: &str = "nodes/hp1/qemu-server/100.conf";
+        let configd = FakeStore::default();
+        configd.put(PATH, "name: a\nmemory:   16\n");
+        let (_root, guests) = guests("hp1", &configd);
+        let (mut guest, ha) = admitted(&guests).await;
+        acquire_lease(&guest, ha).await.unwrap();
+        assert_eq!(configd.text(PATH).unwrap(), "name: a\nmemory:   16\n");
 
-        for (code, reason, expected) in [
-            (Code::Aborted, Reason::VersionMismatch, true),
-            (Code::AlreadyExists, Reason::AlreadyExists, true),
-            (Code::NotFound, Reason::NotFound, true),
-            (Code::ResourceExhausted, Reason::TreeFull, false),
-        ] {
-            let status = quorate_daemon::status::error(code, reason, "rejected", [("path", "a")]);
-            let error = quorate_client::Error::from(status);
-            assert_eq!(is_conflict_on(&error, "a"), expected, "{code:?}");
-            assert!(!is_conflict_on(&error, "b"), "{code:?}");
+        configd.remove("priv/lease/100");
+        configd.put(PATH, "memory: 32\n");
+        for name in ["a", "b"] {
+            guest.config.set("name", name);
+            let error = acquire_lease(&guest, ha).await.unwrap_err();
+            assert!(
+                error.is_retryable() && status::has_reason(&error.into(), Reason::VersionMismatch),
+                "{name}"
+            );
         }
+        assert_eq!(configd.text("priv/lease/100"), None);
     }
 
     #[tokio::test]
@@ -143,12 +132,9 @@ mod tests {
             configd.put("nodes/hp1/lrm_status", r#"{"state":"fenced","guarded":["vm:100","vm:101"]}"#);
             configd.put(paths::HA_RESOURCES, resources);
             let (_root, guests) = guests("hp1", &configd);
-            let vmid = Vmid::try_from(100).unwrap();
-            let loaded = guests.load_config(vmid).await.unwrap();
+            let (guest, ha) = admitted(&guests).await;
 
-            acquire_lease(&guests, vmid, &loaded, false, ha::state_of(&guests, vmid).await.unwrap())
-                .await
-                .unwrap();
+            acquire_lease(&guest, ha).await.unwrap();
 
             let status = configd.text("nodes/hp1/lrm_status").unwrap();
             assert!(status.contains(guarded) && status.contains("fenced"), "{resources}: {status}");

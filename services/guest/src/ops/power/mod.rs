@@ -31,7 +31,7 @@ use self::{
     start::StartOptions,
     through_ha::{is_being_stopped, queue_for_ha, start_through_ha, stop_through_ha},
 };
-use crate::{checks::settings, error::Error, ha, ops::recover, registry::Guests};
+use crate::{admit::Caller, checks::settings, error::Error, ha, ops::recover, registry::Guests};
 
 /// Timeout of a shutdown whose request has none.
 const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,10 +44,11 @@ pub(crate) async fn start(
 ) -> Result<api::StartResponse, Error> {
     let api::StartRequest { skip_lock, paused, node_is_off, for_ha, hand_to_ha, timeout_ms, .. } = request;
     let was_stray = recover::is_stray(guests, vmid);
-    let taken = recover::take_over(guests, vmid, &node_is_off, skip_lock).await?;
+    let caller = Caller::of(for_ha, skip_lock);
+    let taken = recover::take_over(guests, vmid, &node_is_off, caller).await?;
     let (is_restart, mut warnings) = (taken.is_some(), taken.unwrap_or_default());
     let timeout = Duration::from_millis(timeout_ms);
-    let options = StartOptions { skip_lock, paused, for_ha, timeout, is_restart, ..StartOptions::default() };
+    let options = StartOptions { caller, paused, timeout, is_restart, ..StartOptions::default() };
     let mut started = start::start(guests, vmid, options).await;
     if matches!(started, Err(Error::Running(_))) && !for_ha && is_being_stopped(guests, vmid).await? {
         started = Err(Error::HaManaged(vmid.get()));
@@ -93,7 +94,8 @@ pub(crate) async fn shut_down(
     if skip_lock {
         guests.tasks.note_stop(vmid);
     }
-    let forced = match stop::shut_down(guests, vmid, timeout, force_stop, skip_lock, for_ha).await {
+    let forced = match stop::shut_down(guests, vmid, timeout, force_stop, Caller::of(for_ha, skip_lock)).await
+    {
         Err(Error::HaManaged(_)) if request.queue_for_ha => {
             queue_for_ha(guests, vmid, RequestedState::Stopped).await?;
             return Ok(api::ShutdownResponse { queued_for_ha: true, ..Default::default() });
@@ -112,7 +114,7 @@ pub(crate) async fn stop(
     vmid: Vmid,
     request: api::StopRequest,
 ) -> Result<api::StopResponse, Error> {
-    let was_running = match stop::stop(guests, vmid, request.skip_lock, request.for_ha).await {
+    let was_running = match stop::stop(guests, vmid, Caller::of(request.for_ha, request.skip_lock)).await {
         Err(Error::HaManaged(_)) if request.queue_for_ha => {
             queue_for_ha(guests, vmid, RequestedState::Stopped).await?;
             return Ok(api::StopResponse { queued_for_ha: true, ..Default::default() });

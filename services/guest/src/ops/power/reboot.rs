@@ -13,12 +13,13 @@ use super::{
     stop::power_down,
 };
 use crate::{
+    admit::{Caller, Intent, admit_holding, check_early},
     checks::settings,
     engine::{self, GuestLock},
     error::{Error, HostError, VmError},
-    ha::{self, check_ha_restarts, fence},
+    ha::{self, check_ha_restarts},
     ops::backup::stop_mode,
-    registry::{Guests, config::check_lock},
+    registry::Guests,
 };
 
 /// How long a reboot waits for HA to start the guest again.
@@ -31,10 +32,10 @@ pub(crate) async fn reboot(
     kind: GuestKind,
     timeout: Duration,
 ) -> Result<(), Error> {
-    fence::check_not_suspended(guests, vmid)?;
+    check_early(guests, vmid, Intent::Reboot, Caller::USER).await?;
     let guest_lock = guests.lock_guest(vmid).await;
-    let config = engine::load(guests, vmid, kind).await?.config;
-    check_lock(vmid, &config, false)?;
+    let config =
+        admit_holding(guests, (vmid, kind), &guest_lock, Intent::Reboot, Caller::USER).await?.config.clone();
     if !guests.is_running(vmid) {
         return Err(Error::NotRunning(vmid.get()));
     }
@@ -70,7 +71,7 @@ pub(crate) async fn reboot(
         result = Err(status::error(Code::Aborted, Reason::TaskCancelled, message, metadata).into());
     } else if result.is_ok() {
         let options = StartOptions { is_restart: true, ..StartOptions::default() };
-        result = start_holding_lock(guests, vmid, options).await;
+        result = start_holding_lock(guests, vmid, &guest_lock, options).await;
     }
     // A stop-mode backup that has begun meanwhile relies on the same request for a restart.
     if !guests.tasks.is_busy(vmid) {
@@ -158,7 +159,7 @@ mod tests {
                 let requested = async || guests.tasks.should_run(vmid).then_some(()).ok_or("no request");
                 test_support::wait::poll("the reboot", DEADLINE, requested).await.unwrap();
                 if is_stopped {
-                    stop(&guests, vmid, false, false).await.unwrap();
+                    stop(&guests, vmid, Caller::USER).await.unwrap();
                 } else {
                     reboot(&guests, vmid, GuestKind::Vm, Duration::ZERO).await.unwrap_err();
                     guests.vm(vmid).unwrap().terminate().await.unwrap();
@@ -171,7 +172,7 @@ mod tests {
 
             let is_running = guests.is_running(vmid);
             if is_stopped {
-                stop(&guests, vmid, false, false).await.unwrap();
+                stop(&guests, vmid, Caller::USER).await.unwrap();
             }
             let cancelled = "the reboot of guest 100 was cancelled by a stop or a shutdown";
             let error = rebooted.err().map(|error| error.to_string());

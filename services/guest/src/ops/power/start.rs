@@ -13,6 +13,7 @@ use guestd_qemu::isolation;
 use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, settings::Finding};
 use quorate_types::{GuestKind, Vmid};
+use tokio::sync::OwnedMutexGuard;
 
 use super::{
     container,
@@ -21,6 +22,7 @@ use super::{
     vm::{self, LaunchOptions},
 };
 use crate::{
+    admit::{Admitted, Caller, Intent, admit_holding},
     checks::{
         advice::log_advice,
         capacity::check_failover_capacity,
@@ -29,9 +31,9 @@ use crate::{
         storages::blame_storage,
     },
     error::{Error, VolumeError},
-    ha::{self, HaState, check_ha, takeover},
-    ops::migrate,
-    registry::{Guests, config::check_lock, lease},
+    ha::{HaState, takeover},
+    ops::disk::templates,
+    registry::{Guests, lease},
     replication::sync::Purpose,
 };
 
@@ -43,12 +45,10 @@ const HA_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Options for starting a guest.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StartOptions {
-    /// Ignore the config lock.
-    pub(crate) skip_lock: bool,
+    /// Who asks for the start.
+    pub(crate) caller: Caller,
     /// Leave the VM paused.
     pub(crate) paused: bool,
-    /// The request comes from the HA agent.
-    pub(crate) for_ha: bool,
     /// It was stopped only for a backup or a migration, so rejected settings do not keep it down.
     pub(crate) was_running: bool,
     /// It ran before a reboot, of the guest or of the node, or before a rollback, so it takes no further capacity.
@@ -72,67 +72,41 @@ impl StartOptions {
 
 /// Starts a guest.
 pub(crate) async fn start(guests: &Arc<Guests>, vmid: Vmid, options: StartOptions) -> Result<(), Error> {
-    if options.for_ha {
+    if options.caller.is_ha() {
         guests.onboot.settled(vmid).await;
     }
-    let _guest_lock = guests.lock_guest(vmid).await;
-    start_holding_lock(guests, vmid, options).await
+    start_holding_lock(guests, vmid, &guests.lock_guest(vmid).await, options).await
 }
 
 /// Like [`start`], for a caller that holds the guest lock.
 pub(crate) async fn start_holding_lock(
     guests: &Arc<Guests>,
     vmid: Vmid,
+    guest_lock: &OwnedMutexGuard<()>,
     options: StartOptions,
 ) -> Result<(), Error> {
     let began = Instant::now();
-    if let Some(name) = guests.vm(vmid).and_then(|vm| vm.stuck_on.get().cloned()) {
-        return Err(VolumeError::StorageHung {
-            name,
-            reason: format!("the previous QEMU of guest {vmid} still waits for it"),
-        }
-        .into());
+    let mut guest = admit_start(guests, vmid, guest_lock, &options).await?;
+    let (kind, for_ha, ha) = (guest.kind, options.caller.is_ha(), guest.ha().await?);
+    templates::check_startable(guests, vmid, &guest.config).await?;
+    let findings = check_settings(guests, vmid, kind, &guest.config, for_ha, options.was_running).await?;
+    match kind {
+        GuestKind::Vm => vm::update_config(guests, &mut guest.config, &options),
+        GuestKind::Container => container::update_config(&mut guest.config, &options)?,
     }
-    if guests.is_running(vmid) {
-        return Err(Error::Running(vmid.get()));
-    }
-    let _no_trial = crate::checks::network_trial::admit_start(guests, vmid, &options).await?;
-    guests.hold.check_start(vmid)?;
-    let ha = check_ha(guests, vmid, options.for_ha).await;
-    // The caller would pass the request on to HA and never see the rejection.
-    if let Err(Error::HaManaged(_)) = &ha
-        && let Ok(loaded) = guests.load_config(vmid).await
-    {
-        settings::check(vmid, loaded.kind, &loaded.config)?;
-    }
-    let ha = ha?;
-    let mut loaded = guests.load_latest_config(vmid).await?;
-    check_lock(vmid, &loaded.config, options.skip_lock)?;
-    ha::check_no_instance(guests, vmid, ha).await?;
-    crate::replication::scheduled::before_start(guests, vmid).await?;
-    crate::ops::disk::templates::check_startable(guests, vmid, &loaded.config).await?;
-    let findings = check_settings(guests, vmid, loaded.kind, &loaded.config, &options).await?;
-    // An offline migration is copying its disks, so `skip_lock` does not apply.
-    if let Some(lock) = loaded.config.lock().filter(|_| loaded.config.get(migrate::ID).is_some()) {
-        return Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() });
-    }
-    let is_changed = match loaded.kind {
-        GuestKind::Vm => vm::update_config(guests, &mut loaded.config, &options),
-        GuestKind::Container => container::update_config(&mut loaded.config, &options)?,
-    };
-    acquire_lease(guests, vmid, &loaded, is_changed, ha).await?;
-    let config = &loaded.config;
-    let pid = match Box::pin(start_with_lease(guests, vmid, loaded.kind, config, &options, ha)).await {
+    acquire_lease(&guest, ha).await?;
+    let config = &guest.config;
+    let pid = match Box::pin(start_with_lease(guests, vmid, kind, config, &options, ha)).await {
         Ok(pid) => pid,
         // A process that is left keeps the lease until its supervisor sees it exit.
         Err(error) if guests.is_running(vmid) => return Err(error),
         Err(error) => {
-            let error = if options.for_ha { blame_storage(guests, config, error).await } else { error };
+            let error = if for_ha { blame_storage(guests, config, error).await } else { error };
             lease::release(guests, vmid).await;
             return Err(error);
         }
     };
-    if !options.for_ha {
+    if !for_ha {
         takeover::forget_fences(guests, vmid).await;
     }
     record_start(guests, vmid, pid, began, findings);
@@ -140,6 +114,33 @@ pub(crate) async fn start_holding_lock(
         hookscript::run_hook(guests, vmid, config, Phase::PostStart).await?;
     }
     Ok(())
+}
+
+/// Admits a start, unless the guest's previous QEMU is stuck or the cluster is shutting down.
+async fn admit_start<'a>(
+    guests: &'a Guests,
+    vmid: Vmid,
+    guest_lock: &'a OwnedMutexGuard<()>,
+    options: &StartOptions,
+) -> Result<Admitted<'a>, Error> {
+    if let Some(name) = guests.vm(vmid).and_then(|vm| vm.stuck_on.get().cloned()) {
+        let reason = format!("the previous QEMU of guest {vmid} still waits for it");
+        return Err(VolumeError::StorageHung { name, reason }.into());
+    }
+    let intent =
+        Intent::Start { has_run: options.was_running || options.is_restart || options.stays_starting };
+    let admitted = admit_holding(guests, vmid, guest_lock, intent, options.caller).await;
+    // The shutdown may have begun during the admission, and it is a better explanation than the loss of quorum that it causes.
+    if !guests.is_running(vmid) {
+        guests.hold.check_start(vmid)?;
+    }
+    // The caller would pass the request on to HA, and never see that a setting is rejected.
+    if let Err(Error::HaManaged(_)) = &admitted
+        && let Ok(loaded) = guests.load_config(vmid).await
+    {
+        settings::check(vmid, loaded.kind, &loaded.config)?;
+    }
+    admitted
 }
 
 /// The steps of a start that need the guest's lease. Returns the PID of QEMU or of LXC's monitor.
@@ -151,7 +152,7 @@ async fn start_with_lease(
     options: &StartOptions,
     ha: HaState,
 ) -> Result<u32, Error> {
-    let (for_ha, guard_epoch) = (options.for_ha, ha.guard_epoch());
+    let (for_ha, guard_epoch) = (options.caller.is_ha(), ha.guard_epoch());
     let late_writer = takeover::late_writer(guests, vmid).await?;
     let cause = takeover::fence_previous(guests, vmid, config, for_ha, late_writer.is_some()).await?;
     // had has checked the start of an HA guest when it was requested, and a guest that ran before takes no further capacity.
@@ -228,7 +229,7 @@ pub(super) async fn check_plan(
     config: &VmConfig,
     resumed: Option<Running>,
 ) -> Result<(), Error> {
-    crate::ops::disk::templates::check_startable(guests, vmid, config).await?;
+    templates::check_startable(guests, vmid, config).await?;
     let mut next = config.clone();
     quorate_formats::guest::settings::apply_supported_pending(kind, &mut next);
     let options = StartOptions { resumed, ..StartOptions::default() };

@@ -10,13 +10,11 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::hookscript;
 use crate::{
+    admit::{self, Caller, Intent, admit_holding, check_early},
     error::{Error, HostError, VmError, VolumeError},
-    ha::{
-        check_ha,
-        fence::{self, is_fenced, kill_fenced},
-    },
+    ha::fence::{self, is_fenced, kill_fenced},
     ops::migrate,
-    registry::{Guests, config::check_lock},
+    registry::Guests,
 };
 
 /// Shuts a guest down gracefully. Returns whether it had to be stopped by force.
@@ -25,40 +23,36 @@ pub(crate) async fn shut_down(
     vmid: Vmid,
     timeout: Duration,
     force: bool,
-    skip_lock: bool,
-    for_ha: bool,
+    caller: Caller,
 ) -> Result<bool, Error> {
-    check_ha(guests, vmid, for_ha).await?;
+    check_early(guests, vmid, Intent::Shutdown, caller).await?;
     if force && is_fenced(guests, vmid) {
-        return stop(guests, vmid, skip_lock, for_ha).await;
+        return stop(guests, vmid, caller).await;
     }
     // An operation on a VM that waits for its images can hold the guest lock without limit.
     let is_blocked = async {
         tokio::time::sleep(timeout).await;
-        force && for_ha && skip_lock && fence::is_suspended(guests, vmid)
+        force && caller.is_ha() && caller.skips_lock() && fence::is_suspended(guests, vmid)
     };
     let guest_lock = tokio::select! {
         guest_lock = guests.lock_guest(vmid) => guest_lock,
-        true = is_blocked => return stop(guests, vmid, skip_lock, for_ha).await,
+        true = is_blocked => return stop(guests, vmid, caller).await,
     };
-    let config = guests.load_config(vmid).await?.config;
-    if for_ha && !skip_lock {
-        // HA stops the guest only to move it. The lock of its previous migration outlasts that commit.
-        check_lock(vmid, &config, config.lock() == Some("migrate"))?;
+    admit_holding(guests, vmid, &guest_lock, Intent::Shutdown, caller).await?;
+    // HA shuts the guest down only to move it, which an import would prevent.
+    if caller == Caller::HA {
         migrate::source::check_not_importing(guests, vmid).await?;
-    } else {
-        check_lock(vmid, &config, skip_lock)?;
     }
     guests.onboot.queue.cancel(vmid);
     guests.outages.end(vmid);
     // The shutdown of a stop-mode backup skips its own lock.
-    if !skip_lock {
+    if !caller.skips_lock() {
         guests.tasks.note_stop(vmid);
     }
     power_down(guests, vmid, guest_lock, timeout, force).await
 }
 
-/// Like [`shut_down`], without the HA and lock checks. Releases the guest lock once the request is sent.
+/// Like [`shut_down`], without an admission. Releases the guest lock once the request is sent.
 pub(crate) async fn power_down(
     guests: &Guests,
     vmid: Vmid,
@@ -114,16 +108,16 @@ async fn press_power_button(vm: &Vm) -> Result<(), Error> {
 }
 
 /// Stops a guest immediately, and returns whether it was running. Works without quorum.
-pub(crate) async fn stop(guests: &Guests, vmid: Vmid, skip_lock: bool, for_ha: bool) -> Result<bool, Error> {
-    check_ha(guests, vmid, for_ha).await?;
-    let was_fenced = for_ha && kill_fenced(guests, vmid);
+pub(crate) async fn stop(guests: &Guests, vmid: Vmid, caller: Caller) -> Result<bool, Error> {
+    check_early(guests, vmid, Intent::Stop, caller).await?;
+    let was_fenced = caller.is_ha() && kill_fenced(guests, vmid);
     let hung = guests.hung(vmid);
     if let Some(hung) = &hung {
-        check_stop(guests, vmid, skip_lock, for_ha).await?;
+        check_stop(guests, vmid, caller).await?;
         await_exit(guests, vmid, hung.terminate()).await?;
     }
     let _guest_lock = guests.lock_guest(vmid).await;
-    check_stop(guests, vmid, skip_lock, for_ha).await?;
+    check_stop(guests, vmid, caller).await?;
     guests.onboot.queue.cancel(vmid);
     guests.outages.end(vmid);
     guests.tasks.note_stop(vmid);
@@ -133,13 +127,13 @@ pub(crate) async fn stop(guests: &Guests, vmid: Vmid, skip_lock: bool, for_ha: b
         return Ok(true);
     }
     let Some(vm) = guests.vm(vmid) else { return Ok(was_fenced || hung.is_some()) };
-    if vm.stuck_on.get().is_some() && !for_ha {
+    if vm.stuck_on.get().is_some() && !caller.is_ha() {
         return Ok(false);
     }
     hookscript::announce_stop(guests, vmid).await;
     match await_exit(guests, vmid, vm.terminate()).await {
         // It will never run again. Its last writes may still arrive, so it keeps its lease, and HA must keep waiting.
-        Err(Error::Volume(VolumeError::StorageHung { name, .. })) if !for_ha => {
+        Err(Error::Volume(VolumeError::StorageHung { name, .. })) if !caller.is_ha() => {
             tracing::warn!(vmid = vmid.get(), storage = name, "QEMU was killed, but waits for a storage");
             let _ = vm.stuck_on.set(name);
             guests.notify_changed(vmid);
@@ -174,18 +168,19 @@ async fn await_exit<E: Into<Error>>(
     })?
 }
 
-async fn check_stop(guests: &Guests, vmid: Vmid, skip_lock: bool, for_ha: bool) -> Result<(), Error> {
+/// Admits a stop without the guest lock, and also for a process whose configuration is missing or invalid.
+async fn check_stop(guests: &Guests, vmid: Vmid, caller: Caller) -> Result<(), Error> {
     // The HA agent also stops VMs whose configuration has moved to another node.
-    if for_ha {
+    if caller.is_ha() {
         return Ok(());
     }
-    match guests.load_config(vmid).await {
-        Ok(loaded) => check_lock(vmid, &loaded.config, skip_lock),
+    match admit::check(guests, vmid, Intent::Stop, caller).await {
+        Ok(_) => Ok(()),
         // An incoming QEMU may be stopped although another node owns the configuration.
-        Err(Error::OnOtherNode { .. }) if skip_lock || is_incoming(guests, vmid) => Ok(()),
+        Err(Error::OnOtherNode { .. }) if caller.skips_lock() || is_incoming(guests, vmid) => Ok(()),
         // The configuration is needed only for its lock.
-        Err(Error::ConfigSyntax { .. }) if skip_lock => Ok(()),
-        Err(Error::GuestUnknown(_)) if skip_lock && guests.is_running(vmid) => Ok(()),
+        Err(Error::ConfigSyntax { .. }) if caller.skips_lock() => Ok(()),
+        Err(Error::GuestUnknown(_)) if caller.skips_lock() && guests.is_running(vmid) => Ok(()),
         Err(error) => Err(error),
     }
 }
@@ -206,7 +201,8 @@ mod tests {
         let configd = FakeStore::default();
         let (_root, guests) = guests("hp1", &configd);
         let vmid = Vmid::try_from(100).unwrap();
-        let by_ha = |skip_lock: bool| shut_down(&guests, vmid, Duration::ZERO, true, skip_lock, true);
+        let by_ha =
+            |skip_lock: bool| shut_down(&guests, vmid, Duration::ZERO, true, Caller::of(true, skip_lock));
 
         configd.put(CONFIG, "lock: backup\n");
         assert!(matches!(by_ha(false).await, Err(Error::Locked { vmid: 100, .. })));
@@ -218,6 +214,6 @@ mod tests {
         import.reserve(&["local:100/vm-100-disk-0.raw".parse().unwrap()]).await.unwrap();
         assert!(matches!(by_ha(false).await, Err(Error::TaskRunning(100))));
         by_ha(true).await.unwrap();
-        shut_down(&guests, vmid, Duration::ZERO, true, false, false).await.unwrap();
+        shut_down(&guests, vmid, Duration::ZERO, true, Caller::USER).await.unwrap();
     }
 }

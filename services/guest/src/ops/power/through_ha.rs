@@ -15,9 +15,10 @@ use tonic::{Code, Status};
 
 use super::{reboot, stop};
 use crate::{
+    admit::{Caller, Intent, check_config},
     error::{Error, HostError, VmError},
     ha::{self, check_ha_armed},
-    registry::{Guests, config::check_lock},
+    registry::Guests,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -66,7 +67,7 @@ pub(crate) async fn stop_through_ha(
     while guests.is_running(vmid) && pause_until(vmid, limit).await? {}
     match (guests.is_running(vmid), force) {
         (false, _) => Ok(false),
-        (true, true) => stop::stop(guests, vmid, skip_lock, true).await,
+        (true, true) => stop::stop(guests, vmid, Caller::of(true, skip_lock)).await,
         (true, false) => Err(HostError::ShutdownTimeout { vmid: vmid.get(), timeout }.into()),
     }
 }
@@ -112,7 +113,9 @@ async fn request_state(
     state: RequestedState,
     skip_lock: bool,
 ) -> Result<(), Error> {
-    check_lock(vmid, &guests.load_config(vmid).await?.config, skip_lock)?;
+    let intent =
+        if state == RequestedState::Started { Intent::Start { has_run: false } } else { Intent::Stop };
+    check_config(vmid, &guests.load_config(vmid).await?.config, intent, Caller::user(skip_lock))?;
     check_ha_armed(guests, vmid).await?;
     Ok(write_state(guests, vmid, state, MANAGER_TIMEOUT).await?)
 }

@@ -41,10 +41,13 @@ pub(crate) struct LaunchOptions<'a> {
     pub(crate) timeout: Duration,
 }
 
-/// Turns a configuration into that of the next start, and returns whether it has changed.
-pub(super) fn update_config(guests: &Guests, config: &mut VmConfig, options: &StartOptions) -> bool {
-    let is_applied = !options.keeps_pending && apply_supported_pending(config);
-    is_applied | instance_id::pin(guests, config) | cloud_init::pending::clear(config)
+/// Turns a configuration into that of the next start.
+pub(super) fn update_config(guests: &Guests, config: &mut VmConfig, options: &StartOptions) {
+    if !options.keeps_pending {
+        apply_supported_pending(config);
+    }
+    instance_id::pin(guests, config);
+    cloud_init::pending::clear(config);
 }
 
 /// Starts QEMU, paused, with the block graph that replication permits. On failure, no process is left.
@@ -179,6 +182,7 @@ mod tests {
 
     use super::*;
     use crate::{
+        admit::Caller,
         ops::{migrate, power::stop},
         testing::{FakeStore, guests},
     };
@@ -203,7 +207,7 @@ mod tests {
             ..Default::default()
         };
         let begun = migrate::source::begin_migration(&guests, &request).await;
-        stop::stop(&guests, vmid, true, false).await.unwrap();
+        stop::stop(&guests, vmid, Caller::user(true)).await.unwrap();
 
         let trace = fs::read_to_string(trace).unwrap();
         let commands =

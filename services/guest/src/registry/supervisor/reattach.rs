@@ -224,7 +224,8 @@ mod tests {
         reattach_all(&guests).await;
 
         let stopped =
-            tokio::time::timeout(Duration::from_secs(20), stop::stop(&guests, vmid, false, false)).await;
+            tokio::time::timeout(Duration::from_secs(20), stop::stop(&guests, vmid, Default::default()))
+                .await;
 
         let stopped = stopped.map_err(|_| child.kill());
         child.wait().unwrap();
