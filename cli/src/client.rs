@@ -32,10 +32,10 @@ use quorate_proto::{
     migration::v1::migration_service_client::MigrationServiceClient,
     quorum::v1::quorum_service_client::QuorumServiceClient,
 };
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request};
 use tracing::Instrument as _;
 
-use crate::{error::Error, exit::Exit, global::Global};
+use crate::{error::Error, global::Global};
 
 /// Time for a call when that of its command is used up: enough for an answer that is there already.
 const LAST: Duration = Duration::from_millis(1);
@@ -208,18 +208,20 @@ impl Client {
         self.global.timeout
     }
 
-    /// Tells a gateway that cannot be reached from a call that failed.
-    pub fn failure(&self) -> impl Fn(Status) -> Error {
+    /// Distinguishes a gateway that is unreachable or silent from a call that has failed. [`block_on`] applies this to the
+    /// error of every command, so only a command that prints an error itself needs it.
+    #[must_use]
+    pub fn explain(&self, error: impl Into<Error>) -> Error {
         let socket = self.socket.clone();
-        move |status| {
+        match error.into() {
             // Only a status that was made on this side has a cause in this process.
-            if status.code() == Code::Unavailable && status.source().is_some() {
-                Error::Gateway { socket: socket.clone(), status: Box::new(status) }
-            } else if status.code() == Code::DeadlineExceeded && status.details().is_empty() {
-                Error::Silent { socket: socket.clone() }
-            } else {
-                Error::from(status)
+            Error::Call(status) if status.code() == Code::Unavailable && status.source().is_some() => {
+                Error::Gateway { socket, status }
             }
+            Error::Call(status) if status.code() == Code::DeadlineExceeded && status.details().is_empty() => {
+                Error::Silent { socket }
+            }
+            error => error,
         }
     }
 }
@@ -228,10 +230,11 @@ impl Client {
 ///
 /// # Errors
 /// The command's own, and [`Error::Start`] if the process cannot be set up.
-pub fn block_on<F>(global: &Global, name: &str, command: F) -> Result<Exit, Error>
-where
-    F: AsyncFnOnce(&Client) -> Result<Exit, Error>,
-{
+pub fn block_on<T>(
+    global: &Global,
+    name: &str,
+    command: impl AsyncFnOnce(&Client) -> Result<T, Error>,
+) -> Result<T, Error> {
     let start = |error: Box<dyn StdError + Send + Sync>| Error::Start(error);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| start(error.into()))?;
@@ -240,8 +243,8 @@ where
         let telemetry = Telemetry::start_command(program).map_err(|error| start(error.into()))?;
         let span = tracing::info_span!("command", otel.name = name, otel.kind = "client", error.type = tracing::field::Empty, otel.status_code = tracing::field::Empty);
         let client = Client::new(global);
-        let result = command(&client).instrument(span.clone()).await;
-        if let Err(error) = &result {
+        let result = command(&client).instrument(span.clone()).await.map_err(|error| client.explain(error));
+        if let Err(error) = &result && !matches!(error, Error::Reported(_)) {
             span.record("error.type", error.report().reason).record("otel.status_code", "error");
         }
         drop((span, client));
@@ -256,6 +259,7 @@ where
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
+    use tonic::Status;
 
     use super::*;
 
@@ -273,7 +277,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let client = Client::new(&global(dir.path()));
         let request = client.request(quorate_proto::quorum::v1::GetStatusRequest {});
-        let failure = client.quorum().get_status(request).await.map_err(client.failure()).unwrap_err();
+        let failure =
+            client.quorum().get_status(request).await.map_err(|status| client.explain(status)).unwrap_err();
         let report = failure.report();
         assert_eq!(report.reason, "GATEWAY_UNREACHABLE");
         assert!(report.message.ends_with("/run/quorate/gatewayd.sock"), "{report}");
@@ -288,7 +293,8 @@ mod tests {
         let get = async |global: &Global| {
             let client = Client::new(global);
             let get = quorate_proto::config::v1::GetRequest { path: "a".into(), linearizable: false };
-            let response = client.config().get(client.request(get)).await.map_err(client.failure());
+            let response =
+                client.config().get(client.request(get)).await.map_err(|status| client.explain(status));
             response.map(|response| response.into_inner().content).map_err(|error| error.report().reason)
         };
         assert_eq!(get(&local).await.unwrap_err(), "GATEWAY_UNREACHABLE");
@@ -323,14 +329,15 @@ mod tests {
         std::fs::create_dir_all(client.socket.parent().unwrap()).unwrap();
         let _hanging = tokio::net::UnixListener::bind(&client.socket).unwrap();
         let request = client.request(quorate_proto::quorum::v1::GetStatusRequest {});
-        let failure = client.quorum().get_status(request).await.map_err(client.failure()).unwrap_err();
+        let failure =
+            client.quorum().get_status(request).await.map_err(|status| client.explain(status)).unwrap_err();
         assert!(failure.report().message.starts_with("gatewayd on this node"), "{}", failure.report());
     }
 
     #[tokio::test]
     async fn a_daemon_that_is_unavailable_behind_the_gateway_is_told_in_its_own_words() {
         let client = Client::new(&global(std::path::Path::new("/nowhere")));
-        let failure = client.failure()(Status::unavailable("quorumd does not answer"));
+        let failure = client.explain(Status::unavailable("quorumd does not answer"));
         assert_eq!(failure.report().to_string(), "error[UNAVAILABLE]: quorumd does not answer");
     }
 }

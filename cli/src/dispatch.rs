@@ -3,7 +3,8 @@
 use std::{env, ffi::CString, path::PathBuf, process::ExitCode};
 
 use crate::{
-    archive, firewall, ha, pct, pveam, pvecm, pvenode, pvereport, pvesh, pvesm, pvesr, pveum, pveversion, qm,
+    archive, firewall, ha, pct, program, pveam, pvecm, pvenode, pvereport, pvesh, pvesm, pvesr, pveum,
+    pveversion, qm,
 };
 
 /// Runs the command that this process was invoked as.
@@ -13,23 +14,23 @@ pub fn main() -> ExitCode {
     let invoked_as = PathBuf::from(env::args_os().next().unwrap_or_default());
     let name = invoked_as.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let command = match name {
-        "qm" => qm::main,
-        "pct" => pct::main,
-        "pveam" => pveam::main,
-        "pvenode" => pvenode::main,
-        "pvereport" => pvereport::main,
+        "qm" => program::main::<qm::Cli>,
+        "pct" => program::main::<pct::Cli>,
+        "pveam" => program::main::<pveam::Cli>,
+        "pvenode" => program::main::<pvenode::Cli>,
+        "pvereport" => program::main::<pvereport::Cli>,
         "pvesh" => pvesh::main,
-        "pvesm" => pvesm::main,
-        "pvesr" => pvesr::main,
-        "pveum" => pveum::main,
-        "pveversion" => pveversion::main,
+        "pvesm" => program::main::<pvesm::Cli>,
+        "pvesr" => program::main::<pvesr::Cli>,
+        "pveum" => program::main::<pveum::Cli>,
+        "pveversion" => program::main::<pveversion::Cli>,
         "corosync-cfgtool" => pvecm::corosync::cfgtool,
         "corosync-quorumtool" => pvecm::corosync::quorumtool,
-        "ha-manager" => ha::main,
-        "pve-firewall" => firewall::main,
+        "ha-manager" => program::main::<ha::Cli>,
+        "pve-firewall" => program::main::<firewall::Cli>,
         "vzdump" => archive::vzdump,
         "qmrestore" => archive::qmrestore,
-        _ => return pvecm::main(env::args_os()),
+        _ => return program::main::<pvecm::Cli>(env::args_os()),
     };
     // The kernel names a process after its executable; `pgrep vzdump` must still find a running backup.
     if let Ok(name) = CString::new(name) {

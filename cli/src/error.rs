@@ -24,6 +24,9 @@ const UNKNOWN_OUTCOME: &str = "the outcome is unknown: the change may have been 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The command has printed its result, which calls for this exit status. Nothing more is printed.
+    #[error("the command has ended with status {}", .0.code())]
+    Reported(crate::exit::Exit),
     /// The arguments contradict each other or the formats; one sentence per bad parameter.
     #[error("invalid parameters; nothing was changed")]
     Parameters(Vec<String>),
@@ -167,7 +170,18 @@ impl From<Status> for Error {
     }
 }
 
+impl From<quorate_client::Error> for Error {
+    fn from(error: quorate_client::Error) -> Self {
+        error.into_status().into()
+    }
+}
+
 impl Error {
+    /// One invalid parameter.
+    pub fn invalid(problem: impl Into<String>) -> Self {
+        Self::Parameters(vec![problem.into()])
+    }
+
     /// Whether the reader of the output is gone: the command has done its work.
     #[must_use]
     pub fn is_broken_pipe(&self) -> bool {
@@ -226,7 +240,7 @@ impl Error {
             Self::NoRing { reason } => {
                 report(Reason::NoRing, vec![format!("cause: {reason}"), NEXT_NO_RING.into()])
             }
-            Self::Incomplete(_) => report(Reason::Incomplete, vec!["next: pvecm status".into()]),
+            Self::Incomplete(_) | Self::Reported(_) => report(Reason::Incomplete, vec!["next: pvecm status".into()]),
             Self::FingerprintNotConfirmed => report(Reason::NotConfirmed, Vec::new()),
             Self::TokenMissing => report(Reason::TokenMissing, next_for_token()),
             Self::ReadInput { .. } => {

@@ -6,6 +6,8 @@
 
 use std::process::ExitCode;
 
+use crate::error::Error;
+
 /// How a command ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
@@ -24,6 +26,14 @@ pub enum Exit {
 }
 
 impl Exit {
+    /// Ends a command that has printed its result with this status, unless that result `is_good`.
+    ///
+    /// # Errors
+    /// [`Error::Reported`].
+    pub const fn unless(self, is_good: bool) -> Result<(), Error> {
+        if is_good { Ok(()) } else { Err(Error::Reported(self)) }
+    }
+
     /// The number that the calling process sees.
     #[must_use]
     pub const fn code(self) -> u8 {

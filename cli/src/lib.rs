@@ -12,12 +12,13 @@
 //! - `global.rs`: the global options
 //! - `client.rs`: the channels to the gateway and configd, deadlines, the runtime and the trace
 //! - `procedure.rs`: follows a procedure that runs in clusterd
+//! - `task.rs`: follows the log of a task
 //! - `output.rs`: text or JSON on standard output; a closed pipe is not an error
 //! - `error.rs`, `exit.rs`: errors as `error[REASON]: message`, and exit statuses
 //! - `time.rs`, `number.rs`: parsing and formatting of times, durations and numbers
 //! - `password.rs`: reads a new password from the terminal or standard input
 //! - `usage.rs`: reports all invalid arguments at once
-//! - `program.rs`: the shared `main` of all tools except `pvecm`
+//! - `program.rs`: the shared `main` of the tools
 //!
 //! Tools, among which `dispatch.rs` selects:
 //!
@@ -63,6 +64,7 @@ pub mod pvesr;
 pub mod pveum;
 pub mod pveversion;
 pub mod qm;
+mod task;
 pub mod time;
 mod usage;
 

@@ -12,6 +12,8 @@ use std::{
 
 use serde::Serialize;
 
+use crate::error::Error;
+
 /// What the answer should look like.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Format {
@@ -44,37 +46,40 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// When the stream refuses.
-    pub fn answer(&mut self, document: &impl Serialize, text: impl FnOnce() -> String) -> io::Result<()> {
+    pub fn answer(&mut self, document: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Error> {
         match self.format {
             Format::Text => self.out.write_all(printable_lines(&text()).as_bytes())?,
             Format::Json => {
-                self.out.write_all(printable_json(&serde_json::to_string_pretty(document)?).as_bytes())?;
+                self.out.write_all(
+                    printable_json(&serde_json::to_string_pretty(document).map_err(io::Error::from)?)
+                        .as_bytes(),
+                )?;
                 self.out.write_all(b"\n")?;
             }
         }
-        self.out.flush()
+        Ok(self.out.flush()?)
     }
 
     /// Prints one element of a stream on one line, at once.
     ///
     /// # Errors
     /// When the stream refuses.
-    pub fn line(&mut self, document: &impl Serialize, text: impl FnOnce() -> String) -> io::Result<()> {
+    pub fn line(&mut self, document: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Error> {
         match self.format {
             Format::Text => self.out.write_all(printable_lines(&text()).as_bytes())?,
-            Format::Json => {
-                self.out.write_all(printable_json(&serde_json::to_string(document)?).as_bytes())?
-            }
+            Format::Json => self.out.write_all(
+                printable_json(&serde_json::to_string(document).map_err(io::Error::from)?).as_bytes(),
+            )?,
         }
         self.out.write_all(b"\n")?;
-        self.out.flush()
+        Ok(self.out.flush()?)
     }
 
     /// Prints the content of a file: as it is, unless standard output is a terminal.
     ///
     /// # Errors
     /// When the stream refuses.
-    pub fn file(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub fn file(&mut self, bytes: &[u8]) -> Result<(), Error> {
         if io::stdout().is_terminal() {
             return self.raw(printable_lines(&String::from_utf8_lossy(bytes)).as_bytes());
         }
@@ -85,9 +90,9 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// When the stream refuses.
-    pub fn raw(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub fn raw(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.out.write_all(bytes)?;
-        self.out.flush()
+        Ok(self.out.flush()?)
     }
 }
 
@@ -150,7 +155,7 @@ pub fn columns(rows: &[Vec<String>]) -> String {
 mod tests {
     use super::*;
 
-    fn printed(format: Format, print: impl FnOnce(&mut Output<'_>) -> io::Result<()>) -> String {
+    fn printed(format: Format, print: impl FnOnce(&mut Output<'_>) -> Result<(), Error>) -> String {
         let mut out = Vec::new();
         print(&mut Output::new(format, &mut out)).unwrap();
         String::from_utf8(out).unwrap()

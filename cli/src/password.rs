@@ -15,7 +15,7 @@ pub(crate) fn read_new() -> Result<String, Error> {
     let first = rpassword::prompt_password("New password: ").map_err(unreadable)?;
     let second = rpassword::prompt_password("Retype new password: ").map_err(unreadable)?;
     if first != second {
-        return Err(Error::Parameters(vec!["password: the passwords do not match".into()]));
+        return Err(Error::invalid("password: the passwords do not match"));
     }
     given(first)
 }
@@ -23,7 +23,7 @@ pub(crate) fn read_new() -> Result<String, Error> {
 /// An empty password would mean "as before" to the node.
 fn given(password: String) -> Result<String, Error> {
     if password.is_empty() {
-        return Err(Error::Parameters(vec!["password: no password was provided on standard input".into()]));
+        return Err(Error::invalid("password: no password was provided on standard input"));
     }
     Ok(password)
 }

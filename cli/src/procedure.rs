@@ -60,14 +60,14 @@ pub(crate) async fn follow<M: Message + Default>(
                 | Code::OutOfRange
         );
         if is_final {
-            return Err(client.failure()(status));
+            return Err(status.into());
         }
         if broken_since.get_or_insert_with(Instant::now).elapsed() >= client.timeout_or(RECONNECT_TIMEOUT) {
             remark(
                 "note",
                 &format!("procedure {id} may still be running; clusterd resumes it after a restart"),
             );
-            return Err(client.failure()(status));
+            return Err(status.into());
         }
     };
     if let Some(error) = finished.error {
@@ -156,6 +156,6 @@ pub(crate) fn print_event(event: &ProcedureEvent) {
 /// Those of the call.
 pub(crate) async fn cancel(client: &Client, id: &str) -> Result<(), Error> {
     let request = client.with_new_deadline().request(CancelProcedureRequest { id: id.to_owned() });
-    let response = ProcedureServiceClient::new(client.channel()).cancel_procedure(request).await;
-    response.map(drop).map_err(client.failure())
+    ProcedureServiceClient::new(client.channel()).cancel_procedure(request).await?;
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! From the arguments of a process to its exit status: the same for all programs but `pvecm`, which has more exit statuses.
+//! From the arguments of a process to its exit status.
 
 use std::{
     ffi::OsString,
@@ -28,8 +28,18 @@ pub(crate) trait Program: Parser {
         true
     }
 
-    /// Does what the command says.
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error>;
+    /// The exit status for an error.
+    fn failure(&self) -> Exit {
+        Exit::Failed
+    }
+
+    /// Runs a command that needs no daemon; `None` for the others.
+    fn run_locally(&self, _out: &mut Output<'_>) -> Option<Result<(), Error>> {
+        None
+    }
+
+    /// Runs a command that calls the daemons.
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error>;
 }
 
 /// Runs a program with these arguments, its name first.
@@ -42,16 +52,20 @@ pub(crate) fn main<P: Program>(arguments: impl IntoIterator<Item = OsString>) ->
         Ok(parsed) => parsed,
         Err(error) => return usage::complain(&P::command(), &arguments, &error).into(),
     };
-    let (global, changes) = (program.global().clone(), program.may_change());
+    let (global, changes, failure) = (program.global().clone(), program.may_change(), program.failure());
     let mut stdout = io::stdout().lock();
     let mut out = Output::new(global.output, &mut stdout);
-    match client::block_on(&global, &name, async |client| program.call(client, &mut out).await) {
-        Ok(exit) => exit.into(),
+    let result = program.run_locally(&mut out).unwrap_or_else(|| {
+        client::block_on(&global, &name, async |client| program.call(client, &mut out).await)
+    });
+    match result {
+        Ok(()) => Exit::Success.into(),
+        Err(Error::Reported(exit)) => exit.into(),
         Err(error) if error.is_broken_pipe() => Exit::Success.into(),
         Err(error) => {
             let report = if changes { error.report_of_change() } else { error.report() };
             let _ = writeln!(io::stderr().lock(), "{report}");
-            Exit::Failed.into()
+            failure.into()
         }
     }
 }
@@ -72,12 +86,12 @@ pub(crate) fn normalised<P: Parser>(
 }
 
 /// The program, and the command as the user knows it: the name of its trace.
-fn parse<P: Program>(arguments: &[OsString]) -> Result<(String, P), clap::Error> {
+pub(crate) fn parse<P: Program>(arguments: &[OsString]) -> Result<(String, P), clap::Error> {
     let command = P::command();
     let mut name = command.get_name().to_owned();
     let matches = command.try_get_matches_from(arguments)?;
-    if let Some(command) = matches.subcommand_name() {
-        name = format!("{name} {command}");
+    for (word, _) in std::iter::successors(matches.subcommand(), |(_, matches)| matches.subcommand()) {
+        name = format!("{name} {word}");
     }
     Ok((name, P::from_arg_matches(&matches)?))
 }
@@ -105,7 +119,10 @@ mod tests {
     fn a_trace_is_named_as_the_command_was_typed() {
         assert_eq!(named::<qm::Cli>("qm listsnapshot 100"), ("qm listsnapshot".to_owned(), true));
         assert_eq!(named::<qm::Cli>("/usr/sbin/qm -o json list"), ("qm list".to_owned(), false));
-        assert_eq!(named::<ha::Cli>("ha-manager crm-command migrate vm:100 hp2").0, "ha-manager crm-command");
+        assert_eq!(
+            named::<ha::Cli>("ha-manager crm-command migrate vm:100 hp2").0,
+            "ha-manager crm-command migrate"
+        );
         assert_eq!(
             named::<firewall::Cli>("pve-firewall compile"),
             ("pve-firewall compile".to_owned(), false)

@@ -1,10 +1,6 @@
 //! `pveam`: the catalog of container templates and cloud images, and the templates on a storage.
 
-use std::{
-    ffi::OsString,
-    io::{self, IsTerminal as _},
-    process::ExitCode,
-};
+use std::io::{self, IsTerminal as _};
 
 use clap::{Parser, Subcommand};
 use quorate_formats::content::{FileId, FileType};
@@ -17,17 +13,11 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     global::Global,
     output::{Output, printable, remark},
-    program::{self, Program},
+    program::Program,
     pvesm,
 };
-
-/// Runs `pveam` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
 
 /// Download container templates and cloud images by name, with verified checksums.
 ///
@@ -108,7 +98,7 @@ impl Program for Cli {
         matches!(self.command, Command::Download { .. } | Command::Remove { .. })
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
             Command::List { storage } => list(storage, client, out).await,
             Command::Update => update(client, out).await,
@@ -118,14 +108,14 @@ impl Program for Cli {
             }
             Command::Remove { template } => remove(&template, client, out).await,
         }?;
-        Ok(Exit::Success)
+        Ok(())
     }
 }
 
 async fn list(storage: String, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let response =
         client.containers().list_templates(client.storage_request(ListTemplatesRequest { storage })).await;
-    let listed = response.map_err(client.failure())?.into_inner().templates.into_iter();
+    let listed = response?.into_inner().templates.into_iter();
     let templates: Vec<Template> =
         listed.map(|one| Template { volume_id: one.volume_id, file_bytes: one.file_bytes }).collect();
     out.answer(&templates, || {
@@ -133,21 +123,20 @@ async fn list(storage: String, client: &Client, out: &mut Output<'_>) -> Result<
             format!("{:<60} {:.2}MB\n", one.volume_id, one.file_bytes as f64 / f64::from(1 << 20))
         };
         std::iter::once(format!("{:<60} SIZE\n", "NAME")).chain(templates.iter().map(row)).collect()
-    })?;
-    Ok(())
+    })
 }
 
 async fn update(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.storage_request(UpdateCatalogRequest {});
-    CatalogServiceClient::new(client.channel()).update_catalog(request).await.map_err(client.failure())?;
-    Ok(out.answer(&serde_json::json!({}), || "update successful\n".to_owned())?)
+    CatalogServiceClient::new(client.channel()).update_catalog(request).await?;
+    out.answer(&serde_json::json!({}), || "update successful\n".to_owned())
 }
 
 /// Cloud images are listed only on request, as scripts search the output for a template.
 async fn available(section: &str, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let listed =
         CatalogServiceClient::new(client.channel()).list_catalog(client.request(ListCatalogRequest {})).await;
-    let mut listed = listed.map_err(client.failure())?.into_inner();
+    let mut listed = listed?.into_inner();
     listed.images.retain(|image| image.section == section);
     listed.images.sort_by(|one, other| one.name.cmp(&other.name));
     let document = |CatalogImage { name, section, content, os, title, server, cpu }: &CatalogImage| {
@@ -182,10 +171,10 @@ async fn available(section: &str, client: &Client, out: &mut Output<'_>) -> Resu
 async fn remove(template: &str, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     if !template.parse::<FileId>().is_ok_and(|id| matches!(id.kind(), FileType::Template | FileType::Import))
     {
-        return Err(Error::Parameters(vec![format!(
+        return Err(Error::invalid(format!(
             "template: invalid ID '{}': expected STORAGE:vztmpl/NAME or STORAGE:import/NAME",
             printable(template)
-        )]));
+        )));
     }
     pvesm::delete(template, false, client, out).await
 }

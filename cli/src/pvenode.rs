@@ -7,23 +7,9 @@ mod config;
 mod network;
 mod task;
 
-use std::{ffi::OsString, process::ExitCode};
-
 use clap::{Parser, Subcommand};
 
-use crate::{
-    client::Client,
-    error::Error,
-    exit::Exit,
-    global::Global,
-    output::Output,
-    program::{self, Program},
-};
-
-/// Runs `pvenode` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
+use crate::{client::Client, error::Error, global::Global, output::Output, program::Program};
 
 /// Manage a node: its tasks, its options, its network, and all of its guests at once.
 ///
@@ -92,7 +78,7 @@ impl Program for Cli {
         }
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
             Command::Task(action) => action.run(client, out).await?,
             Command::Config(action) => action.run(client, out).await?,
@@ -102,6 +88,6 @@ impl Program for Cli {
             Command::Startall(args) => args.run(client, out).await?,
             Command::Stopall(args) => args.run(client, out).await?,
         }
-        Ok(Exit::Success)
+        Ok(())
     }
 }

@@ -1,28 +1,16 @@
 //! `pvereport`: the support report of a node.
 
-use std::{ffi::OsString, process::ExitCode, time::Duration};
+use std::time::Duration;
 
 use clap::Parser;
 use quorate_daemon::client::deadline;
 use quorate_proto::system::v1::{GetReportRequest, system_service_client::SystemServiceClient};
 
-use crate::{
-    client::Client,
-    error::Error,
-    exit::Exit,
-    global::Global,
-    output::Output,
-    program::{self, Program},
-};
+use crate::{client::Client, error::Error, global::Global, output::Output, program::Program};
 
 /// The deadline for another node's report, whose sources have 25 s.
 const TIMEOUT: Duration = Duration::from_secs(40);
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-
-/// Runs `pvereport` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
 
 /// Print a support report of this node: versions, hardware, services, findings, configuration and logs.
 ///
@@ -54,18 +42,18 @@ impl Program for Cli {
         false
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         let text = if self.global.at.is_some() {
             let mut system =
                 SystemServiceClient::new(client.channel()).max_decoding_message_size(RESPONSE_BYTES_MAX);
             let response = system.get_report(deadline(GetReportRequest {}, client.timeout_or(TIMEOUT))).await;
-            response.map_err(client.failure())?.into_inner().text
+            response?.into_inner().text
         } else {
             let path = self.global.root;
             std::fs::read_dir(&path).map_err(|source| Error::ReadInput { path, source })?;
             quorate_system::report::text(&client.root()).await
         };
         out.answer(&serde_json::json!({ "report": text }), || text.clone())?;
-        Ok(Exit::Success)
+        Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! `pveversion`: the compatible version of Proxmox VE, in the form that scripts check, and that of Quorate.
 
-use std::{collections::BTreeMap, ffi::OsString, fs, process::ExitCode};
+use std::{collections::BTreeMap, fs};
 
 use clap::Parser;
 use quorate_rest::API_VERSION;
@@ -9,19 +9,13 @@ use serde_json::json;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     global::Global,
     output::{Output, remark},
-    program::{self, Program},
+    program::Program,
 };
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const KERNEL_RELEASE: &str = "/proc/sys/kernel/osrelease";
-
-/// Runs `pveversion` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
 
 /// Print the version of Proxmox VE whose commands and API Quorate follows, and the versions of Quorate and the kernel.
 ///
@@ -55,11 +49,11 @@ impl Program for Cli {
         false
     }
 
-    async fn call(self, _: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, _: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         if let Some(node) = &self.global.at {
             let problem =
                 format!("at: pveversion describes only this node; use 'pvesh get /nodes/{node}/status'");
-            return Err(Error::Parameters(vec![problem]));
+            return Err(Error::invalid(problem));
         }
         let release = fs::read_to_string(KERNEL_RELEASE)
             .map_err(|source| Error::ReadInput { path: KERNEL_RELEASE.into(), source })?;
@@ -84,6 +78,6 @@ impl Program for Cli {
             );
             packages.iter().fold(head, |text, (name, version)| format!("{text}{name}: {version}\n"))
         })?;
-        Ok(Exit::Success)
+        Ok(())
     }
 }

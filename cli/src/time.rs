@@ -49,6 +49,12 @@ pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
     duration.filter(|duration| duration.as_millis() > 0).ok_or_else(|| DurationError(text.to_owned()))
 }
 
+/// A duration as the API takes it.
+#[must_use]
+pub fn millis(duration: Duration) -> u64 {
+    duration.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

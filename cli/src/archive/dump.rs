@@ -18,7 +18,6 @@ use super::{follow, options::Options, stream};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     global::Global,
     output::{Format, Output, remark},
 };
@@ -80,9 +79,7 @@ impl Cli {
     fn selects_from_node(&self) -> Result<bool, Error> {
         let has_list = !self.vmids.is_empty() || !self.vmid.is_empty();
         if self.all == Some(true) && (has_list || self.pool.is_some() || self.stdout) {
-            return Err(Error::Parameters(vec![
-                "--all cannot be used with VMIDs, --pool or --stdout".to_owned(),
-            ]));
+            return Err(Error::invalid("--all cannot be used with VMIDs, --pool or --stdout"));
         }
         Ok(!has_list && (self.all != Some(false) || self.pool.is_some()))
     }
@@ -120,27 +117,26 @@ struct Seen {
     log: Cell<bool>,
 }
 
-pub(super) async fn dump(cli: Cli, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn dump(cli: Cli, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let settings = cli.options.settings()?;
     if let Some(node) = &cli.node {
-        let response = client.cluster().get_node(client.request(GetNodeRequest {})).await;
-        let own = response.map_err(client.failure())?.into_inner().node_name;
+        let own = client.cluster().get_node(client.request(GetNodeRequest {})).await?.into_inner().node_name;
         if own != *node {
             let problem = format!("nothing is backed up: --node is '{node}', and this is node '{own}'");
             // A line that all nodes run is meant for one of them, but a name that none has is a mistake.
             if cli.stdout || !is_node(client, node).await? {
-                return Err(Error::Parameters(vec![problem]));
+                return Err(Error::invalid(problem));
             }
             if !cli.quiet {
                 remark("note", &problem);
             }
-            return Ok(Exit::Success);
+            return Ok(());
         }
     }
     let vmids = select(&cli, client).await?;
     if cli.stdout {
         let [vmid] = vmids[..] else {
-            return Err(Error::Parameters(vec!["--stdout takes exactly one guest".to_owned()]));
+            return Err(Error::invalid("--stdout takes exactly one guest"));
         };
         for entry in settings.iter().filter(|entry| STORAGE_KEYS.contains(&entry.key.as_str())) {
             remark("warning", &format!("--{} is ignored: --stdout stores and prunes nothing", entry.key));
@@ -152,12 +148,11 @@ pub(super) async fn dump(cli: Cli, client: &Client, out: &mut Output<'_>) -> Res
     } else {
         run(&vmids, &settings, client, out).await?;
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 async fn is_node(client: &Client, name: &str) -> Result<bool, Error> {
-    let entries =
-        client.store().list("nodes").await.map_err(|error| client.failure()(error.into_status()))?;
+    let entries = client.store().list("nodes").await?;
     Ok(entries.iter().any(|entry| entry.path.rsplit('/').next() == Some(name)))
 }
 
@@ -166,14 +161,13 @@ async fn select(cli: &Cli, client: &Client) -> Result<Vec<u32>, Error> {
         ([cli.vmids.concat(), cli.vmid.concat()].concat(), BTreeSet::from_iter(cli.exclude.concat()));
     if cli.selects_from_node()? {
         let response = client.guests().list(client.request(api::ListRequest {})).await;
-        vmids.extend(response.map_err(client.failure())?.into_inner().guests.iter().map(|guest| guest.vmid));
+        vmids.extend(response?.into_inner().guests.iter().map(|guest| guest.vmid));
     }
     if let Some(pool) = &cli.pool {
-        let file =
-            client.store().get(USER_CFG).await.map_err(|error| client.failure()(error.into_status()))?;
+        let file = client.store().get(USER_CFG).await?;
         let members = UserConfig::parse(&file.map(|file| file.content).unwrap_or_default()).pool(pool);
         let unknown = format!("pool '{pool}' does not exist; 'pveum pool list' lists the pools");
-        let members = members.ok_or(Error::Parameters(vec![unknown]))?;
+        let members = members.ok_or(Error::invalid(unknown))?;
         vmids.retain(|vmid| members.contains(&vmid.to_string()));
     }
     // A second backup of a guest would displace an older archive.
@@ -222,7 +216,7 @@ async fn run(
         if seen.job_start.get() && keeps_job_open {
             open.insert(node.cloned());
         }
-        let Err(error) = result else { continue };
+        let Err(error) = result.map_err(|error| client.explain(error)) else { continue };
         if error.is_broken_pipe() {
             return Err(error);
         }
@@ -239,7 +233,7 @@ async fn run(
     }
     let outcome = if failed.is_some() { "with errors" } else { "successfully" };
     let logged = log(out, format!("INFO: Backup job finished {outcome}"));
-    failed.map_or_else(|| Ok(logged?), Err)
+    failed.map_or(logged, Err)
 }
 
 async fn one(
@@ -254,11 +248,10 @@ async fn one(
         seen.job_start.update(|started| started || response.job_started);
         (response.event.inspect(|_| seen.log.set(true)), response.archive)
     };
-    let archive = follow(client, vmid, response.map_err(client.failure())?.into_inner(), read, out).await?;
+    let archive = follow(client, vmid, response?.into_inner(), read, out).await?;
     let api::Archive { path, volume_id, file_bytes, node, .. } = archive;
     let text = format!("INFO: finished backup of VM {vmid}: {path} on node {node}");
-    out.line(&Archive { event: "archive", vmid, node, path, volume_id, file_bytes }, || text)?;
-    Ok(())
+    out.line(&Archive { event: "archive", vmid, node, path, volume_id, file_bytes }, || text)
 }
 
 #[cfg(test)]

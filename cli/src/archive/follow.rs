@@ -1,10 +1,8 @@
 //! Following what works on a machine for long, to its end. Ctrl-C takes it back.
 
-use std::io;
-
 use quorate_proto::guest::v1::{CancelTaskRequest, TaskEvent, TaskProgress, task_event::Event};
 use serde::Serialize;
-use tonic::{Status, Streaming};
+use tonic::Streaming;
 
 use crate::{client::Client, error::Error, output::Output};
 
@@ -61,10 +59,10 @@ pub(crate) async fn follow_with<T, E>(
     let mut cancellation = Cancellation { has_task: proves_task.is_none(), ..Cancellation::default() };
     loop {
         if cancellation.take_due() {
-            cancel(client, vmid).await.map_err(client.failure())?;
+            cancel(client, vmid).await?;
         }
         let answer = tokio::select! {
-            answer = answers.message() => answer.map_err(client.failure())?,
+            answer = answers.message() => answer?,
             _ = tokio::signal::ctrl_c() => {
                 // Whoever is in a hurry need not see the end.
                 if std::mem::replace(&mut cancellation.is_requested, true) {
@@ -95,12 +93,13 @@ pub(super) fn warning(message: &str) -> Option<&str> {
     message.strip_prefix("WARN: ")
 }
 
-async fn cancel(client: &Client, vmid: u32) -> Result<(), Status> {
+async fn cancel(client: &Client, vmid: u32) -> Result<(), Error> {
     let request = client.with_new_deadline().request(CancelTaskRequest { vmid });
-    client.archives().cancel_task(request).await.map(drop)
+    client.archives().cancel_task(request).await?;
+    Ok(())
 }
 
-fn tell(progress: &TaskProgress, told: &mut u64, out: &mut Output<'_>) -> io::Result<()> {
+fn tell(progress: &TaskProgress, told: &mut u64, out: &mut Output<'_>) -> Result<(), Error> {
     let TaskProgress { done_bytes, total_bytes, data_bytes } = *progress;
     let percent = done_bytes.saturating_mul(100).checked_div(total_bytes).unwrap_or(0);
     if percent < *told + STEP && !out.is_json() {

@@ -4,19 +4,18 @@ mod dump;
 mod follow;
 mod options;
 mod restore;
-pub(crate) mod stream;
+mod stream;
 
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::CommandFactory as _;
 
 pub(crate) use follow::{follow, follow_with};
-pub(crate) use restore::archive;
+pub(crate) use restore::{absolute, restore};
 
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     global::Global,
     output::Output,
     program::{self, Program},
@@ -51,7 +50,7 @@ impl Program for dump::Cli {
         &self.global
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         dump::dump(self, client, out).await
     }
 }
@@ -61,8 +60,8 @@ impl Program for restore::Cli {
         &self.global
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-        restore::restore(self, client, out).await
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+        restore::run(self, client, out).await
     }
 }
 

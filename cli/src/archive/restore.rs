@@ -2,10 +2,9 @@
 
 use quorate_proto::guest::v1 as api;
 use serde_json::json;
-use tonic::Request;
 
 use super::{follow, stream};
-use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output};
+use crate::{client::Client, error::Error, global::Global, output::Output};
 
 /// Restore a VM from a vzdump archive, including one made by Proxmox VE.
 ///
@@ -56,11 +55,10 @@ pub(super) struct Cli {
     bwlimit: u64,
 }
 
-pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let vmid = cli.vmid;
+pub(super) async fn run(cli: Cli, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = api::RestoreRequest {
-        vmid,
-        archive: archive(&cli.archive)?,
+        vmid: cli.vmid,
+        archive: cli.archive,
         storage: cli.storage,
         unique: cli.unique == Some(true),
         keep_identity: cli.unique == Some(false),
@@ -71,20 +69,46 @@ pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> 
         entries: Vec::new(),
         trust_archive: cli.trust_archive,
     };
-    if cli.archive == stream::STDIN {
-        stream::restore(client, api::GuestType::VirtualMachine, request, out).await?;
-    } else {
-        let answers =
-            client.archives().restore(Request::new(request)).await.map_err(client.failure())?.into_inner();
-        let read = |answer: api::RestoreResponse| (answer.event, Some(answer.vmid).filter(|vmid| *vmid != 0));
-        follow(client, vmid, answers, read, out).await?;
-    }
-    out.line(&json!({ "event": "restored", "vmid": vmid }), || format!("INFO: restored VM {vmid}"))?;
-    Ok(Exit::Success)
+    restore(api::GuestType::VirtualMachine, request, client, out).await
 }
 
-/// A file by its whole path: the daemon works somewhere else.
-pub(crate) fn archive(given: &str) -> Result<String, Error> {
+/// Restores a guest of either type. The request's `archive` is as the user has typed it.
+pub(crate) async fn restore(
+    kind: api::GuestType,
+    request: api::RestoreRequest,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<(), Error> {
+    let (vmid, is_container) = (request.vmid, kind == api::GuestType::Container);
+    let archive = absolute(&request.archive)?;
+    if request.archive == stream::STDIN {
+        stream::restore(client, kind, request, out).await?;
+    } else if is_container {
+        let request = api::RestoreContainerRequest {
+            vmid,
+            archive,
+            storage: request.storage,
+            unique: request.unique,
+            keep_identity: request.keep_identity,
+            force: request.force,
+            trust_archive: request.trust_archive,
+            pool: request.pool,
+            start: request.start,
+            entries: request.entries,
+        };
+        let answers = client.containers().restore_container(request).await?.into_inner();
+        follow(client, vmid, answers, |answer| (answer.event, (answer.vmid != 0).then_some(())), out).await?;
+    } else {
+        let answers =
+            client.archives().restore(api::RestoreRequest { archive, ..request }).await?.into_inner();
+        follow(client, vmid, answers, |answer| (answer.event, (answer.vmid != 0).then_some(())), out).await?;
+    }
+    let noun = if is_container { "container" } else { "VM" };
+    out.line(&json!({ "event": "restored", "vmid": vmid }), || format!("INFO: restored {noun} {vmid}"))
+}
+
+/// The daemon has another working directory, so it needs the whole path of a file.
+pub(crate) fn absolute(given: &str) -> Result<String, Error> {
     if given.contains(":backup/") {
         return Ok(given.to_owned());
     }
@@ -99,8 +123,8 @@ mod tests {
 
     #[test]
     fn a_file_gets_its_whole_path_and_a_volume_stays() {
-        assert_eq!(archive("local:backup/a.vma").unwrap(), "local:backup/a.vma");
-        assert_eq!(archive("/a/b.vma").unwrap(), "/a/b.vma");
-        assert!(archive("b.vma").unwrap().starts_with('/'));
+        assert_eq!(absolute("local:backup/a.vma").unwrap(), "local:backup/a.vma");
+        assert_eq!(absolute("/a/b.vma").unwrap(), "/a/b.vma");
+        assert!(absolute("b.vma").unwrap().starts_with('/'));
     }
 }

@@ -26,7 +26,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 const CAPACITY: usize = 4;
 
 fn idle_timeout_ms(client: &Client) -> u64 {
-    client.timeout().map_or(0, |timeout| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX))
+    client.timeout().map_or(0, crate::time::millis)
 }
 
 /// Writes a guest's archive to standard output, and its log to standard error.
@@ -37,7 +37,7 @@ pub(super) async fn dump(
 ) -> Result<(), Error> {
     if io::stdout().is_terminal() {
         let problem = "--stdout: standard output is a terminal; redirect it, and run ssh without -t";
-        return Err(Error::Parameters(vec![problem.to_owned()]));
+        return Err(Error::invalid(problem));
     }
     // Unlike that of other output, a broken pipe is a failure.
     let failed = |error: io::Error| Error::Transfer {
@@ -50,8 +50,8 @@ pub(super) async fn dump(
     let request =
         api::DumpGuestRequest { streamed: true, idle_timeout_ms: idle_timeout_ms(client), ..request };
     let response = ArchiveServiceClient::new(client.channel()).dump_guest(request).await;
-    let mut responses = response.map_err(client.failure())?.into_inner();
-    while let Some(response) = responses.message().await.map_err(client.failure())? {
+    let mut responses = response?.into_inner();
+    while let Some(response) = responses.message().await? {
         stdout.write_all(&response.data).await.map_err(failed)?;
         if let Some(Event::Message(message)) = response.event.and_then(|event| event.event) {
             match warning(&message) {
@@ -77,9 +77,7 @@ pub(crate) async fn restore(
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
     if io::stdin().is_terminal() {
-        return Err(Error::Parameters(vec![
-            "standard input is a terminal; pipe the archive into it".to_owned(),
-        ]));
+        return Err(Error::invalid("standard input is a terminal; pipe the archive into it"));
     }
     let (vmid, (sender, mut chunks)) = (options.vmid, mpsc::channel(CAPACITY));
     std::thread::spawn(move || {
@@ -96,7 +94,7 @@ pub(crate) async fn restore(
     };
     let messages = tokio_stream::once(first).chain(ReceiverStream::new(chunks));
     let response = ArchiveServiceClient::new(client.channel()).restore_stream(messages).await;
-    let responses = response.map_err(client.failure())?.into_inner();
+    let responses = response?.into_inner();
     let read = |response: api::RestoreStreamResponse| (response.event, (response.vmid != 0).then_some(()));
     // This restore does not outlive the command.
     let result = follow(client, vmid, responses, read, out).await;

@@ -4,16 +4,9 @@ mod run;
 mod simulate;
 mod status;
 
-use std::{ffi::OsString, process::ExitCode};
-
 use clap::{Parser, Subcommand};
 
-use crate::{global::Global, program};
-
-/// Runs `pve-firewall` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
+use crate::global::Global;
 
 /// Inspect and control the firewall of this node and its guests.
 ///

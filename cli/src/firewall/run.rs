@@ -1,7 +1,7 @@
 //! Which command does what.
 
 use super::{Cli, Command, simulate, status};
-use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
+use crate::{client::Client, error::Error, global::Global, output::Output, program::Program};
 
 impl Program for Cli {
     fn global(&self) -> &Global {
@@ -12,7 +12,7 @@ impl Program for Cli {
         matches!(self.command, Command::Start | Command::Stop | Command::Restart)
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
             Command::Status => status::status(client, out).await,
             Command::Compile => status::compile(client, out).await,

@@ -5,7 +5,7 @@ use std::{fmt::Write as _, str::FromStr};
 use quorate_proto::firewall::v1::{self as api, place};
 use serde::Serialize;
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Simulate the first packet of a connection against the rules; nothing is sent
 ///
@@ -100,7 +100,7 @@ const fn word(action: api::Action) -> &'static str {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = api::SimulateRequest {
         from: Some(args.from.into()),
         to: Some(args.to.into()),
@@ -112,7 +112,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         interface: args.interface,
     };
     let request = client.request(request);
-    let answer = client.firewall().simulate(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.firewall().simulate(request).await?.into_inner();
     let action = word(answer.action());
     let step = |step: api::simulate_response::Step| Step {
         action: word(step.action()),
@@ -120,8 +120,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         origin: step.origin,
     };
     let answer = Simulation { action, steps: answer.steps.into_iter().map(step).collect() };
-    out.answer(&answer, || text(&answer, args.verbose))?;
-    Ok(Exit::Success)
+    out.answer(&answer, || text(&answer, args.verbose))
 }
 
 fn text(answer: &Simulation, verbose: bool) -> String {

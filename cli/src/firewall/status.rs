@@ -82,8 +82,8 @@ fn problems(problems: Vec<api::Problem>) -> Vec<Problem> {
 }
 
 /// Whether the files apply as written.
-fn exit(problems: &[Problem]) -> Exit {
-    if problems.iter().all(|problem| problem.warning) { Exit::Success } else { Exit::Unfit }
+fn are_harmless(problems: &[Problem]) -> bool {
+    problems.iter().all(|problem| problem.warning)
 }
 
 impl From<api::GetStatusResponse> for Status {
@@ -121,32 +121,32 @@ fn text(status: &Status) -> String {
     text
 }
 
-fn show(answer: api::GetStatusResponse, out: &mut Output<'_>) -> Result<Exit, Error> {
+fn show(answer: api::GetStatusResponse, out: &mut Output<'_>) -> Result<(), Error> {
     let status = Status::from(answer);
     out.answer(&status, || text(&status))?;
-    Ok(if status.reason.is_empty() { exit(&status.problems) } else { Exit::Unfit })
+    Exit::Unfit.unless(status.reason.is_empty() && are_harmless(&status.problems))
 }
 
-pub(super) async fn status(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn status(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(api::GetStatusRequest::default());
-    show(client.firewall().get_status(request).await.map_err(client.failure())?.into_inner(), out)
+    show(client.firewall().get_status(request).await?.into_inner(), out)
 }
 
-pub(super) async fn start(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn start(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(api::StartRequest {});
-    let answer = client.firewall().start(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.firewall().start(request).await?.into_inner();
     show(answer.status.ok_or(Error::Incomplete("the status request"))?, out)
 }
 
-pub(super) async fn stop(client: &Client) -> Result<Exit, Error> {
+pub(super) async fn stop(client: &Client) -> Result<(), Error> {
     let request = client.request(api::StopRequest {});
-    client.firewall().stop(request).await.map_err(client.failure())?;
-    Ok(Exit::Success)
+    client.firewall().stop(request).await?;
+    Ok(())
 }
 
-pub(super) async fn compile(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn compile(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(api::CompileRequest {});
-    let answer = client.firewall().compile(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.firewall().compile(request).await?.into_inner();
     let compiled = Compiled { ruleset: answer.ruleset, problems: problems(answer.problems) };
     // The rules alone go to standard output: nft can read them.
     out.answer(&compiled, || compiled.ruleset.clone())?;
@@ -155,12 +155,12 @@ pub(super) async fn compile(client: &Client, out: &mut Output<'_>) -> Result<Exi
             remark(problem.kind(), &format!("{}{}", problem.place(), problem.text));
         }
     }
-    Ok(exit(&compiled.problems))
+    Exit::Unfit.unless(are_harmless(&compiled.problems))
 }
 
-pub(super) async fn localnet(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn localnet(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(api::GetNetworkRequest {});
-    let answer = client.firewall().get_network(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.firewall().get_network(request).await?.into_inner();
     let member =
         |member: api::get_network_response::Member| Member { name: member.name, addresses: member.addresses };
     let network = Network {
@@ -170,8 +170,7 @@ pub(super) async fn localnet(client: &Client, out: &mut Output<'_>) -> Result<Ex
         local_network: answer.local_network,
         members: answer.members.into_iter().map(member).collect(),
     };
-    out.answer(&network, || network_text(&network))?;
-    Ok(Exit::Success)
+    out.answer(&network, || network_text(&network))
 }
 
 /// The lines of the original.
@@ -206,6 +205,6 @@ mod tests {
             text(&status),
             "Status: enabled/running\nerror: firewall/cluster.fw:7: there is no macro 'HTPS'; is it HTTPS?\n"
         );
-        assert_eq!(exit(&status.problems), Exit::Unfit);
+        assert!(!are_harmless(&status.problems));
     }
 }

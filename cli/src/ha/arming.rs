@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use quorate_proto::ha::v1::{ArmRequest, DisarmRequest, GetStatusRequest};
 use tonic::Status;
 
-use crate::{client::Client, error::Error, exit::Exit};
+use crate::{client::Client, error::Error};
 
 /// How long the nodes may take to confirm that they are disarmed.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -19,15 +19,15 @@ pub(super) struct DisarmArgs {
     resource_mode: String,
 }
 
-pub(super) async fn disarm(args: DisarmArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn disarm(args: DisarmArgs, client: &Client) -> Result<(), Error> {
     let request = client.request(DisarmRequest { resource_mode: args.resource_mode.clone() });
-    client.ha().disarm(request).await.map_err(client.failure())?;
+    client.ha().disarm(request).await?;
     let began = Instant::now();
     loop {
         let request = client.with_new_deadline().request(GetStatusRequest {});
-        let status = client.ha().get_status(request).await.map_err(client.failure())?.into_inner();
+        let status = client.ha().get_status(request).await?.into_inner();
         if status.quorate && status.armed_state == "disarmed" && status.resource_mode == args.resource_mode {
-            return Ok(Exit::Success);
+            return Ok(());
         }
         if began.elapsed() >= client.timeout_or(CONFIRM_TIMEOUT) {
             let cause = match &status.armed_nodes[..] {
@@ -37,7 +37,7 @@ pub(super) async fn disarm(args: DisarmArgs, client: &Client) -> Result<Exit, Er
                     nodes.join(", ")
                 ),
             };
-            return Err(client.failure()(Status::failed_precondition(format!(
+            return Err(Error::from(Status::failed_precondition(format!(
                 "HA is not fully disarmed: {cause}"
             ))));
         }
@@ -45,7 +45,7 @@ pub(super) async fn disarm(args: DisarmArgs, client: &Client) -> Result<Exit, Er
     }
 }
 
-pub(super) async fn arm(client: &Client) -> Result<Exit, Error> {
-    client.ha().arm(client.request(ArmRequest {})).await.map_err(client.failure())?;
-    Ok(Exit::Success)
+pub(super) async fn arm(client: &Client) -> Result<(), Error> {
+    client.ha().arm(client.request(ArmRequest {})).await?;
+    Ok(())
 }

@@ -10,7 +10,7 @@ use quorate_types::Reason;
 use tonic::{Response, Status};
 
 use super::arming;
-use crate::{client::Client, error::Error, exit::Exit, output};
+use crate::{client::Client, error::Error, output};
 
 /// Request moving an HA guest to a node: `migrate` moves a VM live; `relocate`, and any move of a container, restarts it.
 /// Local disks are copied.
@@ -52,26 +52,26 @@ struct MaintenanceArgs {
     strict: bool,
 }
 
-async fn ask(command: Command, client: &Client) -> Result<Exit, Error> {
+async fn ask(command: Command, client: &Client) -> Result<(), Error> {
     let request = client.request(CommandRequest { command: Some(command) });
-    let response = client.ha().command(request).await.map_err(client.failure())?.into_inner();
+    let response = client.ha().command(request).await?.into_inner();
     note_comigrated(&response.comigrated);
     for unplaced in response.unplaced {
         let (vmid, reason) = (unplaced.guest.unwrap_or_default().vmid, unplaced.reason);
         output::remark("warning", &format!("guest {vmid} stays, because it fits on no other node: {reason}"));
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
-pub(super) async fn migrate(args: MoveArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn migrate(args: MoveArgs, client: &Client) -> Result<(), Error> {
     ask(Command::Migrate(Move { sid: args.sid, node: args.node }), client).await
 }
 
-pub(super) async fn relocate(args: MoveArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn relocate(args: MoveArgs, client: &Client) -> Result<(), Error> {
     ask(Command::Relocate(Move { sid: args.sid, node: args.node }), client).await
 }
 
-pub(super) async fn crm(args: CrmArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn crm(args: CrmArgs, client: &Client) -> Result<(), Error> {
     match args.command {
         Crm::DisarmHa(args) => arming::disarm(args, client).await,
         Crm::ArmHa => arming::arm(client).await,
@@ -79,12 +79,12 @@ pub(super) async fn crm(args: CrmArgs, client: &Client) -> Result<Exit, Error> {
         Crm::Relocate(args) => relocate(args, client).await,
         Crm::NodeMaintenance(MaintenanceArgs { what, node, strict: true }) => {
             if what != "enable" {
-                return Err(Error::Parameters(vec!["strict: it applies only to 'enable'".to_owned()]));
+                return Err(Error::invalid("strict: it applies only to 'enable'"));
             }
             let request = client.storage_request(EnableMaintenanceRequest { node, ..Default::default() });
             let response = MaintenanceServiceClient::new(client.channel()).enable_maintenance(request).await;
-            warn_of_unchecked(response.map_err(client.failure())?.into_inner().unchecked);
-            Ok(Exit::Success)
+            warn_of_unchecked(response?.into_inner().unchecked);
+            Ok(())
         }
         Crm::NodeMaintenance(MaintenanceArgs { what, node, .. }) => {
             ask(Command::Maintenance(Maintenance { node, enable: what == "enable" }), client).await
@@ -121,20 +121,16 @@ pub(crate) async fn unless_queued<T>(
         Err(status) if is_managed(&status) => {
             let settings = vec![Setting { key: "state".to_owned(), value: state.to_owned() }];
             let request = SetResourceRequest { sid: vmid.to_string(), settings, ..Default::default() };
-            client
-                .ha()
-                .set_resource(client.with_new_deadline().request(request))
-                .await
-                .map_err(client.failure())?;
+            client.ha().set_resource(client.with_new_deadline().request(request)).await?;
         }
-        response => return response.map(Some).map_err(client.failure()),
+        response => return Ok(Some(response?)),
     }
     note_request(vmid, &format!("state '{state}'"));
     Ok(None)
 }
 
 /// Requests a migration that the guest's node has not queued.
-pub(crate) async fn migrate_for_qm(vmid: u32, target: &str, client: &Client) -> Result<Exit, Error> {
+pub(crate) async fn migrate_for_qm(vmid: u32, target: &str, client: &Client) -> Result<(), Error> {
     migrate(MoveArgs { sid: vmid.to_string(), node: target.to_owned() }, client).await
 }
 

@@ -6,7 +6,7 @@ use quorate_proto::ha::v1::{ListGroupsRequest, RemoveGroupRequest, SetGroupReque
 use serde::Serialize;
 
 use super::resources::section;
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// List the HA groups.
 #[derive(Debug, clap::Args)]
@@ -44,9 +44,9 @@ struct Group {
     settings: BTreeMap<String, String>,
 }
 
-pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListGroupsRequest {});
-    let answer = client.ha().list_groups(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.ha().list_groups(request).await?.into_inner();
     let group = |group: quorate_proto::ha::v1::Group| Group {
         name: group.name,
         settings: group.settings.into_iter().map(|setting| (setting.key, setting.value)).collect(),
@@ -55,11 +55,10 @@ pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>
     out.answer(&groups, || {
         let sections = groups.iter().map(|group| section(&format!("group: {}", group.name), &group.settings));
         sections.collect::<Vec<_>>().join("\n")
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
-pub(super) async fn set(args: SetArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn set(args: SetArgs, client: &Client) -> Result<(), Error> {
     let all = [
         ("nodes", args.nodes),
         ("restricted", args.restricted),
@@ -69,12 +68,12 @@ pub(super) async fn set(args: SetArgs, client: &Client) -> Result<Exit, Error> {
     let given =
         all.into_iter().filter_map(|(key, value)| Some(Setting { key: key.to_owned(), value: value? }));
     let request = SetGroupRequest { name: args.name, settings: given.collect(), ..Default::default() };
-    client.ha().set_group(client.request(request)).await.map_err(client.failure())?;
-    Ok(Exit::Success)
+    client.ha().set_group(client.request(request)).await?;
+    Ok(())
 }
 
-pub(super) async fn remove(args: RemoveArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn remove(args: RemoveArgs, client: &Client) -> Result<(), Error> {
     let request = client.request(RemoveGroupRequest { name: args.name });
-    client.ha().remove_group(request).await.map_err(client.failure())?;
-    Ok(Exit::Success)
+    client.ha().remove_group(request).await?;
+    Ok(())
 }

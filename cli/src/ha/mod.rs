@@ -22,16 +22,9 @@ pub(crate) use commands::{
     is_managed, migrate_for_qm, note_comigrated, note_request, unless_queued, warn_of_unchecked,
 };
 
-use std::{ffi::OsString, process::ExitCode};
-
 use clap::{Parser, Subcommand};
 
-use crate::{global::Global, program};
-
-/// Runs `ha-manager` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
+use crate::global::Global;
 
 /// Manage high availability (HA): guests that are restarted on another node when their node fails.
 ///

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_proto::ha::v1::{ListResourcesRequest, RemoveResourceRequest, SetResourceRequest, Setting};
 use serde::Serialize;
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// List the HA resources and their settings.
 #[derive(Debug, clap::Args)]
@@ -88,9 +88,9 @@ struct Resource {
     settings: BTreeMap<String, String>,
 }
 
-pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListResourcesRequest::default());
-    let answer = client.ha().list_resources(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.ha().list_resources(request).await?.into_inner();
     let resource = |resource: quorate_proto::ha::v1::Resource| Resource {
         sid: resource.sid,
         settings: resource.settings.into_iter().map(|setting| (setting.key, setting.value)).collect(),
@@ -99,8 +99,7 @@ pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>
     out.answer(&resources, || {
         let sections = resources.iter().map(|resource| section(&resource.sid, &resource.settings));
         sections.collect::<Vec<_>>().join("\n")
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
 /// A section as it stands in the file.
@@ -109,28 +108,28 @@ pub(super) fn section(name: &str, settings: &BTreeMap<String, String>) -> String
     format!("{name}\n{}", lines.collect::<String>())
 }
 
-pub(super) async fn add(args: AddArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn add(args: AddArgs, client: &Client) -> Result<(), Error> {
     let request = SetResourceRequest {
         sid: args.sid,
         settings: args.settings.given(),
         add: true,
         ..Default::default()
     };
-    let response = client.ha().set_resource(client.request(request)).await.map_err(client.failure())?;
+    let response = client.ha().set_resource(client.request(request)).await?;
     response.get_ref().warnings.iter().for_each(|warning| crate::output::remark("warning", warning));
-    Ok(Exit::Success)
+    Ok(())
 }
 
-pub(super) async fn set(args: SetArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn set(args: SetArgs, client: &Client) -> Result<(), Error> {
     let mut settings = args.settings.given();
     settings.extend(args.delete.into_iter().map(|key| Setting { key, value: String::new() }));
     let request = SetResourceRequest { sid: args.sid, settings, add: false, ..Default::default() };
-    client.ha().set_resource(client.request(request)).await.map_err(client.failure())?;
-    Ok(Exit::Success)
+    client.ha().set_resource(client.request(request)).await?;
+    Ok(())
 }
 
-pub(super) async fn remove(args: RemoveArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn remove(args: RemoveArgs, client: &Client) -> Result<(), Error> {
     let request = client.request(RemoveResourceRequest { sid: args.sid, keep_in_rules: !args.purge });
-    client.ha().remove_resource(request).await.map_err(client.failure())?;
-    Ok(Exit::Success)
+    client.ha().remove_resource(request).await?;
+    Ok(())
 }

@@ -10,7 +10,6 @@ use super::resources::section;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{self, Output},
 };
 
@@ -122,7 +121,7 @@ impl Rule {
     }
 }
 
-pub(super) async fn run(args: RulesArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: RulesArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     match args.command {
         Command::Add(rule) => set(SetRuleRequest { add: true, ..request(rule) }, client).await,
         Command::Set(SetArgs { rule, delete, digest }) => {
@@ -132,8 +131,8 @@ pub(super) async fn run(args: RulesArgs, client: &Client, out: &mut Output<'_>) 
         }
         Command::Remove(RemoveArgs { rule }) => {
             let request = client.request(RemoveRuleRequest { name: rule, ..Default::default() });
-            client.ha().remove_rule(request).await.map_err(client.failure())?;
-            Ok(Exit::Success)
+            client.ha().remove_rule(request).await?;
+            Ok(())
         }
         Command::List(filter) => show(&filter, table, client, out).await,
         Command::Config(filter) => show(&filter, sections, client, out).await,
@@ -154,9 +153,9 @@ fn request(args: RuleArgs) -> SetRuleRequest {
     SetRuleRequest { name: args.rule, r#type: args.kind, settings: given.collect(), ..Default::default() }
 }
 
-async fn set(request: SetRuleRequest, client: &Client) -> Result<Exit, Error> {
-    client.ha().set_rule(client.request(request)).await.map_err(client.failure())?;
-    Ok(Exit::Success)
+async fn set(request: SetRuleRequest, client: &Client) -> Result<(), Error> {
+    client.ha().set_rule(client.request(request)).await?;
+    Ok(())
 }
 
 async fn show(
@@ -164,9 +163,9 @@ async fn show(
     text: fn(&[Rule]) -> String,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let request = client.request(ListRulesRequest {});
-    let response = client.ha().list_rules(request).await.map_err(client.failure())?.into_inner();
+    let response = client.ha().list_rules(request).await?.into_inner();
     let rule = |rule: quorate_proto::ha::v1::Rule| Rule {
         state: match (rule.disabled, rule.errors.is_empty()) {
             (true, _) => "disabled",
@@ -190,7 +189,7 @@ async fn show(
             );
         }
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 impl Filter {

@@ -1,7 +1,7 @@
 //! Which command does what.
 
 use super::{Cli, Command, commands, groups, resources, rules, status};
-use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
+use crate::{client::Client, error::Error, global::Global, output::Output, program::Program};
 
 impl Program for Cli {
     fn global(&self) -> &Global {
@@ -16,7 +16,7 @@ impl Program for Cli {
         }
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
             Command::Status(args) => status::status(&args, client, out).await,
             Command::Config(args) => resources::config(&args, client, out).await,

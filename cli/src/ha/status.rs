@@ -9,7 +9,6 @@ use serde::{Serialize, Serializer};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{self, Output},
     time,
 };
@@ -122,9 +121,9 @@ impl From<GetStatusResponse> for Status {
     }
 }
 
-pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(GetStatusRequest {});
-    let status: Status = client.ha().get_status(request).await.map_err(client.failure())?.into_inner().into();
+    let status: Status = client.ha().get_status(request).await?.into_inner().into();
     out.answer(&status, || text(&status, args.verbose, &TimeZone::system()))?;
     if !out.is_json() {
         for mistake in &status.mistakes {
@@ -141,7 +140,7 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
             output::remark("note", &format!("{}: {note}", sids.join(", ")));
         }
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 /// The warning for a replicated guest that is to run, and that no other node could restart.

@@ -15,13 +15,6 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output, qm::termin
 const AHEAD: usize = 16;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Open a root shell in a running container.
-#[derive(Debug, clap::Args)]
-pub(crate) struct EnterArgs {
-    /// Container ID
-    vmid: u32,
-}
-
 /// Run a command as root in a running container, and exit with its status.
 ///
 /// The command gets a terminal if both standard input and standard output are one. It does not inherit the environment.
@@ -38,20 +31,17 @@ pub(crate) struct ExecArgs {
     command: Vec<String>,
 }
 
-/// Connect to the login prompt of a running container. Press Ctrl-A, then Q, to exit.
-///
-/// The setting cmode selects a free terminal (tty, the default), /dev/console (console) or a root shell (shell).
-#[derive(Debug, clap::Args)]
-pub(crate) struct ConsoleArgs {
-    /// Container ID
+/// Opens a root shell, or the console.
+pub(super) async fn open(
     vmid: u32,
+    console: bool,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<(), Error> {
+    interact(AttachRequest { vmid, console, ..AttachRequest::default() }, client, out).await
 }
 
-pub(super) async fn enter(args: &EnterArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    interact(AttachRequest { vmid: args.vmid, ..AttachRequest::default() }, client, out).await
-}
-
-pub(super) async fn exec(args: ExecArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn exec(args: ExecArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     interact(
         AttachRequest { vmid: args.vmid, command: args.command, ..AttachRequest::default() },
         client,
@@ -60,16 +50,8 @@ pub(super) async fn exec(args: ExecArgs, client: &Client, out: &mut Output<'_>) 
     .await
 }
 
-pub(super) async fn console(
-    args: &ConsoleArgs,
-    client: &Client,
-    out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    interact(AttachRequest { vmid: args.vmid, console: true, ..AttachRequest::default() }, client, out).await
-}
-
 /// Connects a session to this process's standard streams.
-async fn interact(mut first: AttachRequest, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn interact(mut first: AttachRequest, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut raw = None;
     if io::stdin().is_terminal() && io::stdout().is_terminal() {
         first.terminal = Some(terminal_size());
@@ -82,7 +64,7 @@ async fn interact(mut first: AttachRequest, client: &Client, out: &mut Output<'_
     };
     let status = run(client, first, (io::stdin(), "standard input"), print).await;
     drop(raw);
-    status.map(Exit::Command)
+    status.and_then(|code| Exit::Command(code).unless(code == 0))
 }
 
 fn terminal_size() -> TerminalSize {
@@ -102,7 +84,7 @@ pub(super) async fn run(
     let (has_terminal, mut resized) = (first.terminal.is_some(), signal(SignalKind::window_change())?);
     requests.send(first).await.map_err(|_| Error::Incomplete("the session"))?;
     let responses = client.containers().attach(ReceiverStream::new(stream)).await;
-    let mut responses = responses.map_err(client.failure())?.into_inner();
+    let mut responses = responses?.into_inner();
     let (sender, (failed, mut failure)) = (requests.clone(), oneshot::channel());
     // The process exits without waiting for input that never comes.
     std::thread::spawn(move || send_input(input, &sender).map_err(|error| failed.send(error)).is_ok());
@@ -110,7 +92,7 @@ pub(super) async fn run(
     loop {
         tokio::select! {
             response = responses.message() => {
-                let response = response.map_err(client.failure())?.ok_or(Error::Incomplete("the session"))?;
+                let response = response?.ok_or(Error::Incomplete("the session"))?;
                 output(&response.stdout, &response.stderr)?;
                 if let Some(status) = response.exit_status {
                     return Ok(u8::try_from(status).unwrap_or(u8::MAX));

@@ -9,21 +9,14 @@ use serde_json::{Value, json};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns, remark},
-    qm::config::warn,
+    qm::{config::warn, shared::Guest},
 };
 
 /// The default deadline. After a crash, multiple mount protection delays the mount of each volume.
 const MOUNT: Duration = Duration::from_secs(180);
 /// The default deadline for a pass over whole volumes.
 const SCAN: Duration = Duration::from_secs(24 * 3600);
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct ContainerArgs {
-    /// Container ID
-    vmid: u32,
-}
 
 /// Return the free space of a container's volumes to their storages, even while it is running.
 #[derive(Debug, clap::Args)]
@@ -48,39 +41,28 @@ pub(crate) struct CheckArgs {
     force: bool,
 }
 
-pub(super) async fn mount(
-    args: &ContainerArgs,
-    client: &Client,
-    out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+pub(super) async fn mount(args: &Guest, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = deadline(api::MountContainerRequest { vmid: args.vmid }, client.timeout_or(MOUNT));
     let api::MountContainerResponse { path, skipped_keys } =
-        client.containers().mount_container(request).await.map_err(client.failure())?.into_inner();
+        client.containers().mount_container(request).await?.into_inner();
     for key in &skipped_keys {
         remark("note", &format!("{key} is a path of the host, and is not mounted"));
     }
     // Scripts take the path from between the quotes.
     out.answer(&json!({ "path": path, "skipped_keys": skipped_keys }), || {
         format!("mounted CT {} in '{path}'\n", args.vmid)
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
-pub(super) async fn unmount(
-    args: &ContainerArgs,
-    client: &Client,
-    out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+pub(super) async fn unmount(args: &Guest, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = deadline(api::UnmountContainerRequest { vmid: args.vmid }, client.timeout_or(MOUNT));
-    client.containers().unmount_container(request).await.map_err(client.failure())?;
-    out.answer(&json!({}), String::new)?;
-    Ok(Exit::Success)
+    client.containers().unmount_container(request).await?;
+    out.answer(&json!({}), String::new)
 }
 
-pub(super) async fn df(args: &ContainerArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn df(args: &Guest, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = deadline(api::ListFileSystemsRequest { vmid: args.vmid }, client.timeout_or(MOUNT));
-    let response =
-        client.containers().list_file_systems(request).await.map_err(client.failure())?.into_inner();
+    let response = client.containers().list_file_systems(request).await?.into_inner();
     let mut rows =
         vec![["MP", "Volume", "Size", "Used", "Avail", "Use%", "Path"].map(str::to_owned).to_vec()];
     let mut document = Vec::new();
@@ -96,8 +78,7 @@ pub(super) async fn df(args: &ContainerArgs, client: &Client, out: &mut Output<'
             [total_bytes, used_bytes, available_bytes].map(|bytes| size(bytes, ""));
         rows.push(vec![key, source, total, used, available, percent, path]);
     }
-    out.answer(&document, || columns(&rows))?;
-    Ok(Exit::Success)
+    out.answer(&document, || columns(&rows))
 }
 
 /// A size such as `7.8G`.
@@ -110,30 +91,21 @@ fn size(bytes: u64, separator: &str) -> String {
     )
 }
 
-pub(super) async fn fstrim(args: &TrimArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn fstrim(args: &TrimArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let message = api::TrimFileSystemsRequest { vmid: args.vmid, rootfs_only: args.ignore_mountpoints };
     let response = client.containers().trim_file_systems(deadline(message, client.timeout_or(SCAN))).await;
-    let api::TrimFileSystemsResponse { file_systems, warnings } =
-        response.map_err(client.failure())?.into_inner();
+    let api::TrimFileSystemsResponse { file_systems, warnings } = response?.into_inner();
     warn(&warnings);
     let entry = |one: &api::TrimmedFileSystem| json!({ "key": one.key, "path": one.path, "trimmed_bytes": one.trimmed_bytes });
     let line = |one: &api::TrimmedFileSystem| {
         format!("{}: {}iB ({} bytes) trimmed\n", one.path, size(one.trimmed_bytes, " "), one.trimmed_bytes)
     };
-    out.answer(&file_systems.iter().map(entry).collect::<Value>(), || {
-        file_systems.iter().map(line).collect()
-    })?;
-    Ok(Exit::Success)
+    out.answer(&file_systems.iter().map(entry).collect::<Value>(), || file_systems.iter().map(line).collect())
 }
 
-pub(super) async fn fsck(args: &CheckArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn fsck(args: &CheckArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let message =
         api::CheckFileSystemRequest { vmid: args.vmid, key: args.device.clone(), force: args.force };
-    client
-        .containers()
-        .check_file_system(deadline(message, client.timeout_or(SCAN)))
-        .await
-        .map_err(client.failure())?;
-    out.answer(&json!({}), || format!("{}: clean\n", args.device))?;
-    Ok(Exit::Success)
+    client.containers().check_file_system(deadline(message, client.timeout_or(SCAN))).await?;
+    out.answer(&json!({}), || format!("{}: clean\n", args.device))
 }

@@ -11,7 +11,7 @@ use quorate_program::Program;
 use quorate_proto::guest::v1::AttachRequest;
 
 use super::attach;
-use crate::{client::Client, error::Error, exit::Exit, output::printable};
+use crate::{client::Client, error::Error, output::printable};
 
 /// Writes standard input to `$1`, with the owner `$2` and the mode `$3`.
 const PUSH_SCRIPT: &str = r#"umask 077 && cat >"$1" && chown -- "$2" "$1" && chmod -- "$3" "$1""#;
@@ -84,7 +84,7 @@ async fn run(
     Ok((status != 0).then(|| format!("{} (exit status {status})", printable(message.trim()))))
 }
 
-pub(super) async fn push(args: PushArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn push(args: PushArgs, client: &Client) -> Result<(), Error> {
     let PushArgs { vmid, file, destination, attributes: Attributes { user, group, perms } } = args;
     let from = file.display().to_string();
     let opened = File::open(&file).and_then(|opened| match opened.metadata()?.is_dir() {
@@ -95,14 +95,14 @@ pub(super) async fn push(args: PushArgs, client: &Client) -> Result<Exit, Error>
     let owner = format!("{}:{}", user.as_deref().unwrap_or("0"), group.as_deref().unwrap_or("0"));
     let command = ["sh", "-c", PUSH_SCRIPT, "sh", &destination, &owner, &format!("{perms:o}")];
     match run(client, (vmid, &command), (input, &from), |_| Ok(())).await? {
-        None => Ok(Exit::Success),
+        None => Ok(()),
         Some(reason) => {
             Err(Error::Transfer { from, to: format!("{destination} in container {vmid}"), reason })
         }
     }
 }
 
-pub(super) async fn pull(args: PullArgs, client: &Client) -> Result<Exit, Error> {
+pub(super) async fn pull(args: PullArgs, client: &Client) -> Result<(), Error> {
     let PullArgs { vmid, path, destination, attributes } = args;
     let failed = |reason: String| Error::Transfer {
         from: format!("{path} in container {vmid}"),
@@ -127,7 +127,7 @@ pub(super) async fn pull(args: PullArgs, client: &Client) -> Result<Exit, Error>
     if copied.is_err() {
         let _ = fs::remove_file(&partial);
     }
-    copied.map(|()| Exit::Success)
+    copied
 }
 
 fn publish(

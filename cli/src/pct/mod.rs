@@ -8,16 +8,16 @@ mod new;
 mod run;
 mod volumes;
 
-use std::{ffi::OsString, process::ExitCode};
-
 use clap::{Parser, Subcommand};
 
-use crate::{global::Global, program, qm::snapshot};
-
-/// Runs `pct` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
+use crate::{
+    global::Global,
+    qm::{
+        config, list, power,
+        shared::{Guest, LockableGuest},
+        snapshot,
+    },
+};
 
 /// Manage the containers on this node.
 ///
@@ -52,32 +52,59 @@ pub(crate) struct Cli {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    List(commands::ListArgs),
-    Status(commands::StatusArgs),
+    /// List the containers on this node.
+    ///
+    /// Use `pvecm guests` to list the guests of the whole cluster.
+    List,
+    /// Show the status of a container.
+    Status(list::StatusArgs),
     Create(new::CreateArgs),
     Restore(new::RestoreArgs),
     Clone(new::CloneArgs),
-    Config(commands::ConfigArgs),
-    Pending(commands::PendingArgs),
+    /// Print the configuration of a container.
+    Config(config::ConfigArgs),
+    /// Show the configuration of a container with its pending changes.
+    Pending(Guest),
     Set(commands::SetArgs),
-    Template(commands::TemplateArgs),
-    Unlock(commands::UnlockArgs),
-    Destroy(commands::DestroyArgs),
-    Start(commands::StartArgs),
-    Shutdown(commands::ShutdownArgs),
-    Stop(commands::StopArgs),
-    Reboot(commands::RebootArgs),
-    Enter(attach::EnterArgs),
+    /// Turn a stopped container into a template, which can be cloned but not started.
+    Template(Guest),
+    /// Remove the lock of a container.
+    ///
+    /// Use this for a lock left behind by an interrupted task. Make sure that no task is still using the container.
+    Unlock(Guest),
+    /// Destroy a container and its volumes.
+    Destroy {
+        #[command(flatten)]
+        args: config::DestroyArgs,
+        /// Stop the container first if it is running
+        #[arg(long)]
+        force: bool,
+    },
+    /// Start a container.
+    ///
+    /// Requires quorum and the container's lease, which ensures that it runs on only one node.
+    Start(power::StartArgs),
+    /// Shut down a container and wait until it has stopped (--timeout, default 1m).
+    Shutdown(power::ShutdownArgs),
+    /// Stop a container immediately by killing all its processes. Works without quorum.
+    Stop(LockableGuest),
+    /// Shut down a container and start it again, which applies its pending changes (--timeout, default 1m).
+    Reboot(Guest),
+    /// Open a root shell in a running container.
+    Enter(Guest),
     Exec(attach::ExecArgs),
-    Console(attach::ConsoleArgs),
+    /// Connect to the login prompt of a running container. Press Ctrl-A, then Q, to exit.
+    ///
+    /// The setting cmode selects a free terminal (tty, the default), /dev/console (console) or a root shell (shell).
+    Console(Guest),
     Push(files::PushArgs),
     Pull(files::PullArgs),
     /// Mount the volumes of a stopped container at /var/lib/lxc/ID/rootfs, and lock it.
-    Mount(file_systems::ContainerArgs),
+    Mount(Guest),
     /// Unmount a container and unlock it.
-    Unmount(file_systems::ContainerArgs),
+    Unmount(Guest),
     /// Show the usage of a container's file systems.
-    Df(file_systems::ContainerArgs),
+    Df(Guest),
     Fstrim(file_systems::TrimArgs),
     Fsck(file_systems::CheckArgs),
     Rescan(crate::qm::rescan::RescanArgs),
@@ -85,8 +112,9 @@ pub(crate) enum Command {
     #[command(alias = "move_volume")]
     MoveVolume(volumes::MoveArgs),
     Snapshot(volumes::SnapshotArgs),
+    /// List the snapshots of a guest.
     #[command(name = "listsnapshot")]
-    ListSnapshots(snapshot::ListArgs),
+    ListSnapshots(Guest),
     #[command(name = "delsnapshot")]
     DeleteSnapshot(snapshot::DeleteArgs),
     Rollback(snapshot::RollbackArgs),

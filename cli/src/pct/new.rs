@@ -2,19 +2,19 @@
 
 use std::{io, time::Duration};
 
-use quorate_daemon::client::deadline;
 use quorate_formats::guest::container::{Mount, ROOTFS, initial_rootfs};
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
 use serde_json::json;
 
-use super::commands::CONTAINER;
 use crate::{
-    archive::{archive, follow, stream},
     client::Client,
     error::Error,
-    exit::Exit,
     output::Output,
-    qm::{config, entries, list::GuestSummary},
+    qm::{
+        config,
+        entries::{self, Entries},
+        shared::CONTAINER,
+    },
 };
 
 /// Time for a template to be unpacked. On LVM, the new volumes are overwritten first.
@@ -105,58 +105,26 @@ pub(crate) struct CloneArgs {
     full: Option<api::CloneMode>,
 }
 
-/// The `--KEY VALUE` options of a new container.
-struct Options {
-    entries: Vec<ConfigEntry>,
-    start: bool,
-    storage: Option<String>,
-}
-
-impl Options {
-    /// Each of `optional` is an option that may come without a value, with the value that it then has.
-    fn read(words: &[String], optional: &[(&str, &str)]) -> Result<Self, Error> {
-        let mut complete = Vec::new();
-        for (index, word) in words.iter().enumerate() {
-            let is_bare = words.get(index + 1).is_none_or(|next| next.starts_with("--"));
-            let known = optional
-                .iter()
-                .find(|(name, _)| word.starts_with('-') && word.trim_start_matches('-') == *name);
-            complete.push(word.clone());
-            complete.extend(known.filter(|_| is_bare).map(|(_, value)| (*value).to_owned()));
+/// Reads the `--KEY VALUE` options of a new container. Each of `optional` is an option that may come without a value, with the
+/// value that it then has.
+fn read(words: &[String], optional: &[(&str, &str)]) -> Result<Entries, Error> {
+    let mut complete = Vec::new();
+    for (index, word) in words.iter().enumerate() {
+        let is_bare = words.get(index + 1).is_none_or(|next| next.starts_with("--"));
+        let known =
+            optional.iter().find(|(name, _)| word.starts_with('-') && word.trim_start_matches('-') == *name);
+        complete.push(word.clone());
+        complete.extend(known.filter(|_| is_bare).map(|(_, value)| (*value).to_owned()));
+    }
+    let mut options = entries::read(&complete)?.for_new_guest()?;
+    let storage = options.set.iter().rfind(|entry| entry.key == "storage");
+    let storage = storage.map_or("local", |entry| &entry.value).to_owned();
+    for entry in options.set.iter_mut().filter(|entry| Mount::is_key(&entry.key)) {
+        if entry.value.split(',').next().is_some_and(|size| size.parse::<f64>().is_ok()) {
+            entry.value = format!("{storage}:{}", entry.value);
         }
-        let read = entries::read(&complete)?;
-        if !read.delete.is_empty() || !read.revert.is_empty() || !read.digest.is_empty() {
-            return Err(Error::Parameters(vec![
-                "--delete, --revert and --digest are valid only with `set`".to_owned(),
-            ]));
-        }
-        let mut options = Self { entries: read.set, start: read.start, storage: None };
-        options.storage = options.take("storage");
-        let storage = options.storage.as_deref().unwrap_or("local");
-        for entry in options.entries.iter_mut().filter(|entry| Mount::is_key(&entry.key)) {
-            if entry.value.split(',').next().is_some_and(|size| size.parse::<f64>().is_ok()) {
-                entry.value = format!("{storage}:{}", entry.value);
-            }
-        }
-        Ok(options)
     }
-
-    /// Removes an option that is no configuration key, and returns its last value.
-    fn take(&mut self, name: &str) -> Option<String> {
-        self.entries.extract_if(.., |entry| entry.key == name).last().map(|entry| entry.value)
-    }
-
-    fn take_flag(&mut self, name: &str) -> Result<bool, Error> {
-        Ok(self.take_optional_flag(name)? == Some(true))
-    }
-
-    /// Like [`Self::take_flag`]; `None` if the option is not given.
-    fn take_optional_flag(&mut self, name: &str) -> Result<Option<bool>, Error> {
-        let Some(value) = self.take(name) else { return Ok(None) };
-        quorate_formats::syntax::property::boolean(&value).map(Some).ok_or_else(|| {
-            Error::Parameters(vec![format!("invalid value '{value}' for --{name}: expected 0 or 1")])
-        })
-    }
+    Ok(options)
 }
 
 fn prompt_password() -> Result<String, Error> {
@@ -166,13 +134,13 @@ fn prompt_password() -> Result<String, Error> {
     };
     let password = prompt("Password of root: ")?;
     if password.is_empty() || prompt("Repeat the password: ")? != password {
-        return Err(Error::Parameters(vec!["the passwords are empty or differ".to_owned()]));
+        return Err(Error::invalid("the passwords are empty or differ"));
     }
     Ok(password)
 }
 
-pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let mut options = Options::read(&args.options, &[("password", "")])?;
+pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let mut options = read(&args.options, &[("password", "")])?;
     let password = match options.take("password") {
         Some(password) if password.is_empty() => prompt_password()?,
         given => given.unwrap_or_default(),
@@ -181,84 +149,26 @@ pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'
         std::fs::read_to_string(&path).map_err(|source| Error::ReadInput { path: path.into(), source })
     };
     let ssh_public_keys = options.take("ssh-public-keys").map(read).transpose()?.unwrap_or_default();
-    let pool = options.take("pool").unwrap_or_default();
-    // First, so that an explicit --rootfs overrides it.
-    let rootfs = options
-        .storage
-        .map(|storage| ConfigEntry { key: ROOTFS.to_owned(), value: initial_rootfs(&storage) });
+    if let Some(storage) = options.take("storage") {
+        // It comes first, so that an explicit --rootfs overrides it.
+        options.set.insert(0, ConfigEntry { key: ROOTFS.to_owned(), value: initial_rootfs(&storage) });
+    }
     let message = api::CreateRequest {
-        vmid: args.vmid,
-        entries: rootfs.into_iter().chain(options.entries).collect(),
-        start: options.start,
-        r#type: CONTAINER.into(),
         template: args.template,
         credentials: Some(api::ContainerCredentials { password, ssh_public_keys }),
-        pool,
-        setup: None,
+        ..options.into_create(CONTAINER, args.vmid)
     };
-    let request = deadline(message, client.timeout_or(UNPACK));
-    let response = client.guests().create(request).await.map_err(client.failure())?.into_inner();
-    config::warn(&response.warnings);
-    out.answer(
-        &GuestSummary::from(response.status.ok_or(Error::Incomplete("the status request"))?),
-        String::new,
-    )?;
-    Ok(Exit::Success)
+    config::send_create(message, UNPACK, client, out).await
 }
 
-pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let flags = [("force", "1"), ("trust-archive", "1"), ("unique", "1")];
-    let (vmid, mut options) = (args.vmid, Options::read(&args.options, &flags)?);
-    let unique = options.take_optional_flag("unique")?;
-    let request = api::RestoreContainerRequest {
-        vmid,
-        archive: archive(&args.archive)?,
-        unique: unique == Some(true),
-        keep_identity: unique == Some(false),
-        force: options.take_flag("force")?,
-        trust_archive: options.take_flag("trust-archive")?,
-        pool: options.take("pool").unwrap_or_default(),
-        storage: options.storage.unwrap_or_default(),
-        start: options.start,
-        entries: options.entries,
-    };
-    if args.archive == stream::STDIN {
-        let api::RestoreContainerRequest {
-            storage,
-            unique,
-            force,
-            start,
-            entries,
-            pool,
-            trust_archive,
-            keep_identity,
-            ..
-        } = request;
-        let options = api::RestoreRequest {
-            vmid,
-            storage,
-            unique,
-            force,
-            start,
-            entries,
-            pool,
-            trust_archive,
-            keep_identity,
-            ..Default::default()
-        };
-        stream::restore(client, CONTAINER, options, out).await?;
-    } else {
-        let responses =
-            client.containers().restore_container(request).await.map_err(client.failure())?.into_inner();
-        let read =
-            |response: api::RestoreContainerResponse| (response.event, (response.vmid != 0).then_some(()));
-        follow(client, vmid, responses, read, out).await?;
-    }
-    out.line(&json!({ "event": "restored", "vmid": vmid }), || format!("INFO: restored container {vmid}"))?;
-    Ok(Exit::Success)
+pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let mut options = read(&args.options, &[("force", "1"), ("trust-archive", "1"), ("unique", "1")])?;
+    let trust_archive = options.take_flag("trust-archive")?;
+    let request = api::RestoreRequest { trust_archive, ..options.into_restore(args.vmid, args.archive)? };
+    crate::archive::restore(CONTAINER, request, client, out).await
 }
 
-pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (vmid, new_vmid) = (args.vmid, args.newid);
     let request = api::CloneContainerRequest {
         vmid,
@@ -271,16 +181,14 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         mode: args.full.unwrap_or(api::CloneMode::Auto).into(),
         ..Default::default()
     };
-    let mut responses =
-        client.containers().clone_container(request).await.map_err(client.failure())?.into_inner();
+    let mut responses = client.containers().clone_container(request).await?.into_inner();
     let read = |response: api::CloneContainerResponse| (response.event, (response.vmid != 0).then_some(()));
     // Until its first event, the clone may be queued behind another one, which Ctrl-C must not cancel.
     let has_begun: fn(&api::CloneContainerResponse) -> bool = |_| true;
     crate::archive::follow_with(client, vmid, &mut responses, Some(has_begun), read, out).await?;
     out.line(&json!({ "event": "cloned", "vmid": new_vmid }), || {
         format!("INFO: cloned container {vmid} to container {new_vmid}")
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
 #[cfg(test)]
@@ -291,11 +199,12 @@ mod tests {
     fn a_size_alone_gets_the_storage_and_a_flag_needs_no_value() {
         let words = "--rootfs 8 --force --mp0 0.5,mp=/a --mp1 slow:1,mp=/b --storage fast --unique 0 --start";
         let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
-        let mut options = Options::read(&words, &[("force", "1"), ("unique", "1")]).unwrap();
+        let mut options = read(&words, &[("force", "1"), ("unique", "1")]).unwrap();
         assert!(
             options.take_flag("force").unwrap() && !options.take_flag("unique").unwrap() && options.start
         );
-        let values: Vec<&str> = options.entries.iter().map(|entry| entry.value.as_str()).collect();
+        assert_eq!(options.take("storage").unwrap(), "fast");
+        let values: Vec<&str> = options.set.iter().map(|entry| entry.value.as_str()).collect();
         assert_eq!(values, ["fast:8", "fast:0.5,mp=/a", "slow:1,mp=/b"]);
     }
 }

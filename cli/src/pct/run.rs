@@ -1,18 +1,13 @@
 //! Which command does what.
 
-use super::{
-    Cli, Command, attach,
-    commands::{self, CONTAINER},
-    file_systems, files, new, volumes,
-};
+use super::{Cli, Command, attach, commands, file_systems, files, new, volumes};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     global::Global,
     output::Output,
     program::Program,
-    qm::{pending, snapshot},
+    qm::{config, list, pending, power, shared::CONTAINER, snapshot},
 };
 
 impl Program for Cli {
@@ -23,7 +18,7 @@ impl Program for Cli {
     fn may_change(&self) -> bool {
         !matches!(
             self.command,
-            Command::List(_)
+            Command::List
                 | Command::Status(_)
                 | Command::Config(_)
                 | Command::Pending(_)
@@ -33,26 +28,28 @@ impl Program for Cli {
         )
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
-            Command::List(_) => commands::list(client, out).await,
-            Command::Status(args) => commands::status(&args, client, out).await,
+            Command::List => commands::list(client, out).await,
+            Command::Status(args) => list::status(CONTAINER, &args, client, out).await,
             Command::Create(args) => new::create(args, client, out).await,
             Command::Restore(args) => new::restore(args, client, out).await,
             Command::Clone(args) => new::clone(args, client, out).await,
             Command::Pending(args) => pending::show(CONTAINER, args.vmid, client, out).await,
-            Command::Config(args) => commands::config(&args, client, out).await,
-            Command::Set(args) => commands::set(&args, client, out).await,
-            Command::Template(args) => commands::template(&args, client, out).await,
-            Command::Unlock(args) => commands::unlock(&args, client, out).await,
-            Command::Destroy(args) => commands::destroy(&args, client, out).await,
-            Command::Start(args) => commands::start(args, client, out).await,
-            Command::Shutdown(args) => commands::shutdown(&args, client, out).await,
-            Command::Stop(args) => commands::stop(&args, client, out).await,
-            Command::Reboot(args) => commands::reboot(&args, client, out).await,
-            Command::Enter(args) => attach::enter(&args, client, out).await,
+            Command::Config(args) => config::show(CONTAINER, args, client, out).await,
+            Command::Set(args) => config::change(CONTAINER, args.vmid, &args.options, client, out).await,
+            Command::Template(args) => {
+                config::change(CONTAINER, args.vmid, &["--template=1".to_owned()], client, out).await
+            }
+            Command::Unlock(args) => config::unlock(CONTAINER, args.vmid, client, out).await,
+            Command::Destroy { args, force } => config::destroy(CONTAINER, &args, force, client, out).await,
+            Command::Start(args) => power::start(CONTAINER, args, false, client, out).await,
+            Command::Shutdown(args) => power::shutdown(CONTAINER, &args, client, out).await,
+            Command::Stop(args) => power::stop(CONTAINER, &args, client, out).await,
+            Command::Reboot(args) => power::reboot(CONTAINER, args.vmid, client, out).await,
+            Command::Enter(args) => attach::open(args.vmid, false, client, out).await,
             Command::Exec(args) => attach::exec(args, client, out).await,
-            Command::Console(args) => attach::console(&args, client, out).await,
+            Command::Console(args) => attach::open(args.vmid, true, client, out).await,
             Command::Push(args) => files::push(args, client).await,
             Command::Pull(args) => files::pull(args, client).await,
             Command::Mount(args) => file_systems::mount(&args, client, out).await,
@@ -64,7 +61,7 @@ impl Program for Cli {
             Command::Resize(args) => volumes::resize(args, client, out).await,
             Command::MoveVolume(args) => volumes::move_volume(args, client, out).await,
             Command::Snapshot(args) => volumes::snapshot(args, client, out).await,
-            Command::ListSnapshots(args) => snapshot::list(CONTAINER, &args, client, out).await,
+            Command::ListSnapshots(args) => snapshot::list(CONTAINER, args.vmid, client, out).await,
             Command::DeleteSnapshot(args) => snapshot::delete(CONTAINER, args, client, out).await,
             Command::Rollback(args) => snapshot::rollback(CONTAINER, args, client, out).await,
             Command::Migrate(args) => commands::migrate(args, client, out).await,

@@ -1,16 +1,13 @@
 //! `pct resize`, `move-volume` and `snapshot`.
 
-use std::time::Duration;
-
-use quorate_daemon::client::deadline;
 use quorate_proto::guest::v1 as api;
-use serde_json::json;
 
-use super::commands::CONTAINER;
-use crate::{client::Client, error::Error, exit::Exit, output::Output, qm};
-
-/// Time for checking and growing a file system. On LVM, the new part is overwritten first.
-const RESIZE: Duration = Duration::from_secs(24 * 3600);
+use crate::{
+    client::Client,
+    error::Error,
+    output::Output,
+    qm::{self, shared::CONTAINER},
+};
 
 /// Grow a volume of a container and its file system, even while the container is running.
 #[derive(Debug, clap::Args)]
@@ -66,21 +63,14 @@ pub(crate) struct SnapshotArgs {
     description: String,
 }
 
-pub(super) async fn resize(args: ResizeArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn resize(args: ResizeArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let ResizeArgs { vmid, disk, size, digest } = args;
     let message =
         api::ResizeDiskRequest { vmid, disk, size, digest, skip_lock: false, r#type: CONTAINER.into() };
-    let response = client.guests().resize_disk(deadline(message, client.timeout_or(RESIZE))).await;
-    let bytes = response.map_err(client.failure())?.into_inner().virtual_bytes;
-    out.answer(&json!({ "virtual_bytes": bytes }), String::new)?;
-    Ok(Exit::Success)
+    qm::disk::send_resize(message, client, out).await
 }
 
-pub(super) async fn move_volume(
-    args: MoveArgs,
-    client: &Client,
-    out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+pub(super) async fn move_volume(args: MoveArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let MoveArgs { vmid, volume: disk, storage, to, delete, digest } = args;
     let storage = storage.or(to).unwrap_or_default();
     let r#type = CONTAINER.into();
@@ -88,11 +78,7 @@ pub(super) async fn move_volume(
     qm::disk::follow_move(message, client, out).await
 }
 
-pub(super) async fn snapshot(
-    args: SnapshotArgs,
-    client: &Client,
-    out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+pub(super) async fn snapshot(args: SnapshotArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let SnapshotArgs { vmid, name, description } = args;
     let message =
         api::CreateSnapshotRequest { vmid, name, description, with_memory: false, r#type: CONTAINER.into() };

@@ -3,18 +3,20 @@
 mod credentials;
 
 use clap::ArgAction;
-use quorate_daemon::{client::deadline, status::has_reason};
+use quorate_daemon::{
+    client::deadline,
+    status::{self, has_reason},
+};
 use quorate_pki::fingerprint::Fingerprint;
 use quorate_proto::gateway::v1::{JoinClusterRequest, JoinClusterResponse};
 use quorate_types::Reason;
 use serde::Serialize;
-use tonic::{Request, Status};
+use tonic::{Code, Request};
 
 use super::links::{LinkOptions, Links};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     number::{count, positive},
     output::{Output, remark},
 };
@@ -108,7 +110,7 @@ impl From<JoinClusterResponse> for Step {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (links, fingerprint) = checked(&args)?;
     links.notes.iter().for_each(|note| remark("note", note));
     let mut request = JoinClusterRequest {
@@ -152,12 +154,12 @@ async fn join_in_time(
     client: &Client,
     request: JoinClusterRequest,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let within = client.timeout_or(TIMEOUT);
     let joining = join(client, deadline(request, within), out);
-    let expired =
-        |_| Status::deadline_exceeded(format!("the join did not complete within {} s", within.as_secs_f32()));
-    tokio::time::timeout(within, joining).await.map_err(expired).map_err(Error::from).flatten()
+    let message = format!("the join did not complete within {} s", within.as_secs_f32());
+    let expired = |_| status::plain(Code::DeadlineExceeded, Reason::DeadlineExceeded, message);
+    tokio::time::timeout(within, joining).await.map_err(expired)?
 }
 
 /// Prints the steps of the join, and the path of the backup that it made.
@@ -165,8 +167,8 @@ async fn join(
     client: &Client,
     request: Request<JoinClusterRequest>,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    let mut steps = client.cluster().join_cluster(request).await.map_err(client.failure())?.into_inner();
+) -> Result<(), Error> {
+    let mut steps = client.cluster().join_cluster(request).await?.into_inner();
     while let Some(step) = steps.message().await? {
         if !step.backup_path.is_empty() {
             remark("note", &format!("this node's previous files are in {}", step.backup_path));
@@ -175,7 +177,7 @@ async fn join(
         step.warnings.iter().for_each(|warning| remark("warning", warning));
         out.line(&step, || step.message.clone())?;
         if step.done {
-            return Ok(Exit::Success);
+            return Ok(());
         }
     }
     Err(Error::Incomplete("the join"))
@@ -189,7 +191,7 @@ fn checked(args: &Args) -> Result<(Links, String), Error> {
             problems.push(problem);
             Err(Error::Parameters(problems))
         }
-        (links, Err(problem)) => links.and(Err(Error::Parameters(vec![problem]))),
+        (links, Err(problem)) => links.and(Err(Error::invalid(problem))),
         (links, Ok(fingerprint)) => Ok((links?, fingerprint)),
     }
 }

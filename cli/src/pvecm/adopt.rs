@@ -6,7 +6,6 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
 };
 
@@ -32,10 +31,9 @@ struct Adopted {
     warnings: Vec<String>,
 }
 
-pub(super) async fn run(_: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(_: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let answer = client.cluster().adopt_ring(client.request(AdoptRingRequest {})).await;
-    let AdoptRingResponse { cluster_name, remaining, warnings } =
-        answer.map_err(client.failure())?.into_inner();
+    let AdoptRingResponse { cluster_name, remaining, warnings } = answer?.into_inner();
     warnings.iter().for_each(|warning| remark("warning", warning));
     let adopted = Adopted { cluster_name, remaining, warnings };
     out.answer(&adopted, || {
@@ -44,6 +42,5 @@ pub(super) async fn run(_: &Args, client: &Client, out: &mut Output<'_>) -> Resu
             remaining => format!("run 'pvecm adopt' on the remaining nodes: {}", remaining.join(", ")),
         };
         format!("this node is a full member of cluster '{}'; {others}\n", adopted.cluster_name)
-    })?;
-    Ok(Exit::Success)
+    })
 }

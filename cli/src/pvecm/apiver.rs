@@ -1,6 +1,6 @@
 //! `pvecm apiver`: the version of the join protocol. Source: pvecm(1).
 
-use crate::{error::Error, exit::Exit, output::Output};
+use crate::{error::Error, output::Output};
 
 /// Version of the join protocol, as the reference counts it.
 const VERSION: u32 = 1;
@@ -15,7 +15,6 @@ Examples:
   pvecm apiver -o json")]
 pub(crate) struct Args {}
 
-pub(super) fn run(_args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
-    out.answer(&serde_json::json!({ "apiversion": VERSION }), || format!("{VERSION}\n"))?;
-    Ok(Exit::Success)
+pub(super) fn run(_args: &Args, out: &mut Output<'_>) -> Result<(), Error> {
+    out.answer(&serde_json::json!({ "apiversion": VERSION }), || format!("{VERSION}\n"))
 }

@@ -112,29 +112,26 @@ impl From<NodeCapacity> for Node {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut placement = PlacementServiceClient::new(client.channel());
-    let exit = |is_yes| if is_yes { Exit::Success } else { Exit::Unfit };
     if let Some(vmid) = args.start {
         let response = placement.check_start(client.request(CheckStartRequest { vmid })).await;
-        let CheckStartResponse { keeps_capacity, reason, required } =
-            response.map_err(client.failure())?.into_inner();
+        let CheckStartResponse { keeps_capacity, reason, required } = response?.into_inner();
         let start = Start { vmid, keeps_capacity, reason, required };
         out.answer(&start, || start_text(&start))?;
-        return Ok(exit(keeps_capacity));
+        return Exit::Unfit.unless(keeps_capacity);
     }
     let request =
         GetCapacityRequest { summary_only: args.summary, node: args.node.unwrap_or_default(), cached: false };
     let response = placement.get_capacity(client.request(request)).await;
-    let GetCapacityResponse { sufficient, nodes, required, warnings } =
-        response.map_err(client.failure())?.into_inner();
+    let GetCapacityResponse { sufficient, nodes, required, warnings } = response?.into_inner();
     for warning in &warnings {
         remark("warning", warning);
     }
     let capacity =
         Capacity { sufficient, required, nodes: nodes.into_iter().map(Node::from).collect(), warnings };
     out.answer(&capacity, || text(&capacity))?;
-    Ok(exit(sufficient))
+    Exit::Unfit.unless(sufficient)
 }
 
 fn start_text(Start { vmid, keeps_capacity, reason, required }: &Start) -> String {

@@ -4,7 +4,7 @@ use clap::builder::PossibleValuesParser;
 use clap_complete::Shell;
 
 use super::programs;
-use crate::{error::Error, exit::Exit, output::Output};
+use crate::{error::Error, output::Output};
 
 /// Print a shell completion script for pvecm or another tool.
 #[derive(Debug, clap::Args)]
@@ -21,11 +21,10 @@ pub(crate) struct Args {
     command: String,
 }
 
-pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<(), Error> {
     let command = programs::all().find(|command| command.get_name() == args.command);
     let mut command = command.expect("clap accepts only the names of programs");
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, &args.command, &mut script);
-    out.raw(&script)?;
-    Ok(Exit::Success)
+    out.raw(&script)
 }

@@ -11,7 +11,6 @@ use super::links::{LegacyOptions, LinkOptions};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     number::{count, positive},
     output::{Output, remark},
     time::milliseconds,
@@ -94,7 +93,7 @@ struct Created {
     steps: Vec<String>,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let links = args.links.links_with(&args.legacy)?;
     links.notes.iter().for_each(|note| remark("note", note));
     let name = args.name.to_string();
@@ -117,7 +116,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         validate_only: args.dry_run,
         force: args.force,
     };
-    let answer = client.cluster().create_cluster(client.request(request)).await.map_err(client.failure())?;
+    let answer = client.cluster().create_cluster(client.request(request)).await?;
     let answer = answer.into_inner();
     answer.warnings.iter().for_each(|warning| remark("warning", warning));
     let created = Created {
@@ -128,8 +127,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         dry_run: args.dry_run,
         steps: answer.steps,
     };
-    out.answer(&created, || text(&created))?;
-    Ok(Exit::Success)
+    out.answer(&created, || text(&created))
 }
 
 fn text(created: &Created) -> String {

@@ -7,7 +7,6 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
 };
 
@@ -68,10 +67,10 @@ struct Removed {
     guests: Vec<String>,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (node, dry_run) = (args.node, args.dry_run);
     let request = RemoveNodeRequest { node: node.clone(), force: args.force, validate_only: dry_run };
-    let answer = client.cluster().remove_node(client.request(request)).await.map_err(client.failure())?;
+    let answer = client.cluster().remove_node(client.request(request)).await?;
     let answer = answer.into_inner();
     let removed = Removed {
         node,
@@ -92,8 +91,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         remark("warning", &guests(&removed));
     }
     // The original prints nothing on success, and scripts rely on it.
-    out.answer(&removed, || text(&removed))?;
-    Ok(Exit::Success)
+    out.answer(&removed, || text(&removed))
 }
 
 fn guests(removed: &Removed) -> String {

@@ -6,9 +6,7 @@ mod summary;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use quorate_proto::gateway::v1::{
-    ExamineClusterRequest, ExamineClusterResponse, Finding, NodeFacts, Severity,
-};
+use quorate_proto::gateway::v1::{ExamineClusterRequest, ExamineClusterResponse, Finding, NodeFacts};
 use quorate_types::Reason;
 use serde::Serialize;
 use tonic::{Request, Status};
@@ -105,9 +103,7 @@ impl From<NodeFacts> for Node {
 }
 
 impl From<ExamineClusterResponse> for Document {
-    fn from(mut response: ExamineClusterResponse) -> Self {
-        // Earlier releases send no severity.
-        response.warnings.iter_mut().for_each(|warning| warning.set_severity(Severity::Warning));
+    fn from(response: ExamineClusterResponse) -> Self {
         let nodes = response.nodes.into_iter().map(Node::from).collect();
         let found = |list: Vec<Finding>| list.into_iter().map(Found::from).collect();
         Self {
@@ -120,7 +116,7 @@ impl From<ExamineClusterResponse> for Document {
     }
 }
 
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let read = |path: &PathBuf| {
         let content =
             std::fs::read(path).map_err(|source| Error::ReadInput { path: path.clone(), source })?;
@@ -131,7 +127,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     request.set_timeout(client.timeout_or(TIMEOUT));
     let document = Document::from(match client.diagnostics().examine_cluster(request).await {
         Ok(response) => response.into_inner(),
-        Err(status) => clusterd_down(&status).ok_or_else(|| client.failure()(status))?,
+        Err(status) => clusterd_down(&status).ok_or_else(|| Error::from(status))?,
     });
     if let Some(file) = &args.bundle {
         bundle::write(file, client, &document).await?;
@@ -139,7 +135,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     out.answer(&document, || {
         summary::text(&document).filter(|_| !args.all).unwrap_or_else(|| text(&document))
     })?;
-    Ok(if document.findings.is_empty() { Exit::Success } else { Exit::Unfit })
+    Exit::Unfit.unless(document.findings.is_empty())
 }
 
 /// The report for a node whose clusterd, which runs the examination, does not respond. `--bundle` then still collects the logs.

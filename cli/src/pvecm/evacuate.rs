@@ -100,15 +100,14 @@ enum Line<'a> {
     Ended { moved: usize, left: usize },
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     if args.dry_run {
         return dry_run(&args, client, out).await;
     }
     // Installed first: a Ctrl-C during the call must cancel the evacuation that the call starts.
     let interrupts = signal(SignalKind::interrupt()).map_err(|error| Error::Start(error.into()))?;
     let request = client.request(EvacuateNodeRequest { options: Some(args.options()) });
-    let response = EvacuationServiceClient::new(client.channel()).evacuate_node(request).await;
-    let started = response.map_err(client.failure())?.into_inner();
+    let started = EvacuationServiceClient::new(client.channel()).evacuate_node(request).await?.into_inner();
     if started.already_running {
         let node = &args.node;
         remark("warning", &format!("node '{node}' is already being evacuated; following that evacuation"));
@@ -122,7 +121,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         out.line(&Line::Ended { moved, left }, text)?;
     }
     match result {
-        Some(Ok(_)) => Ok(Exit::Success),
+        Some(Ok(_)) => Ok(()),
         // The procedure's own error lists only as many guests as fit into a gRPC status.
         _ if report.is_final && !left.is_empty() => Err(Error::GuestsLeft { node: args.node, left }),
         Some(Err(error)) => Err(error),
@@ -218,7 +217,7 @@ impl Report {
                 Line::Ended { moved, left }
             }
         };
-        Ok(out.line(&line, || event.message.clone())?)
+        out.line(&line, || event.message.clone())
     }
 
     fn forget(&mut self, vmid: u32) {
@@ -234,12 +233,12 @@ impl Report {
     }
 }
 
-async fn dry_run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn dry_run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(PlanEvacuationRequest { options: Some(args.options()) });
     let response = EvacuationServiceClient::new(client.channel()).plan_evacuation(request).await;
-    let mut plan = response.map_err(client.failure())?.into_inner();
-    let (mut is_empty, mut is_blocked, mut exit) = (true, false, Exit::Success);
-    while let Some(guest) = plan.message().await.map_err(client.failure())? {
+    let mut plan = response?.into_inner();
+    let (mut is_empty, mut is_blocked, mut can_all_move) = (true, false, true);
+    while let Some(guest) = plan.message().await? {
         let PlanEvacuationResponse { vmid, target, obstacles, reason, blocks_all } = guest;
         (is_empty, is_blocked) = (false, is_blocked || blocks_all);
         let mut text = match target.as_str() {
@@ -247,7 +246,7 @@ async fn dry_run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<E
             _ => format!("{vmid}: would migrate to {target}"),
         };
         if !obstacles.is_empty() {
-            exit = Exit::Failed;
+            can_all_move = false;
             text = format!("{text}; blocked: {}", obstacles.join("; "));
         } else if !reason.is_empty() {
             text = format!("{text} ({reason})");
@@ -261,5 +260,5 @@ async fn dry_run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<E
     if is_empty {
         out.line(&Line::Ended { moved: 0, left: 0 }, || format!("node '{}' has no guests", args.node))?;
     }
-    Ok(exit)
+    Exit::Failed.unless(can_all_move)
 }

@@ -14,7 +14,6 @@ use crate::{
     ask::ask,
     client::Client,
     error::Error,
-    exit::Exit,
     number::positive,
     output::{Output, remark},
     time::{DurationError, local, parse_duration, timestamp},
@@ -88,7 +87,7 @@ struct Expected {
     dry_run: bool,
 }
 
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     if !args.yes && !args.dry_run && io::stdin().is_terminal() {
         let missing = view::missing(&view::quorum_status(client).await?);
         confirm(missing.into_iter().map(|node| node.name).collect())?;
@@ -96,7 +95,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let lifetime =
         args.lifetime.and_then(|it| prost_types::Duration::try_from(it.0.unwrap_or_default()).ok());
     let request = OverrideVotesRequest { expected_votes: args.votes, lifetime, validate_only: args.dry_run };
-    let answer = client.cluster().override_votes(client.request(request)).await.map_err(client.failure())?;
+    let answer = client.cluster().override_votes(client.request(request)).await?;
     let answer = answer.into_inner();
     if !args.dry_run {
         remark("warning", WARNING);
@@ -120,8 +119,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         missing: answer.missing.clone(),
         dry_run: args.dry_run,
     };
-    out.answer(&expected, || if args.dry_run { preview(&answer) } else { String::new() })?;
-    Ok(Exit::Success)
+    out.answer(&expected, || if args.dry_run { preview(&answer) } else { String::new() })
 }
 
 fn end(answer: &OverrideVotesResponse) -> String {

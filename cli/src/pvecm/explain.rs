@@ -122,7 +122,7 @@ struct Explanation {
     nodes: Vec<Verdict>,
 }
 
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let scenario = match args.event {
         None => Scenario::Unspecified,
         Some(Event::Drain) => Scenario::Drain,
@@ -131,14 +131,14 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let request =
         client.request(ExplainGuestRequest { vmid: args.vmid, scenario: scenario.into(), as_it_is: false });
     let response = PlacementServiceClient::new(client.channel()).explain_guest(request).await;
-    let ExplainGuestResponse { guest, chosen, nodes, .. } = response.map_err(client.failure())?.into_inner();
+    let ExplainGuestResponse { guest, chosen, nodes, .. } = response?.into_inner();
     let explanation = Explanation {
         guest: guest.into(),
         chosen: Some(chosen).filter(|node| !node.is_empty()),
         nodes: nodes.into_iter().map(Verdict::from).collect(),
     };
     out.answer(&explanation, || text(&explanation, args.event))?;
-    Ok(if explanation.chosen.is_some() { Exit::Success } else { Exit::Unfit })
+    Exit::Unfit.unless(explanation.chosen.is_some())
 }
 
 fn text(Explanation { guest, chosen, nodes }: &Explanation, event: Option<Event>) -> String {

@@ -15,7 +15,6 @@ use super::view;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns, remark},
     time::{local, milliseconds, timestamp},
 };
@@ -58,15 +57,6 @@ enum Action {
 }
 
 impl Args {
-    /// The command as the user knows it.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::Set { .. } => "pvecm floating-address set",
-            Action::Show => "pvecm floating-address show",
-            Action::Remove => "pvecm floating-address remove",
-        }
-    }
-
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
         !matches!(self.action, Action::Show)
@@ -180,13 +170,11 @@ fn of_family(addresses: &[String], is_ipv6: bool) -> Result<String, Error> {
     match &addresses.iter().filter(|text| text.contains(':') == is_ipv6).collect::<Vec<_>>()[..] {
         [] => Ok(String::new()),
         [one] => Ok((*one).clone()),
-        _ => Err(Error::Parameters(vec![
-            "ADDRESS: at most one IPv4 and one IPv6 address can be given".to_owned(),
-        ])),
+        _ => Err(Error::invalid("ADDRESS: at most one IPv4 and one IPv6 address can be given")),
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut service = FloatingAddressServiceClient::new(client.channel());
     match args.action {
         Action::Set { addresses, interface, dns_names } => {
@@ -195,7 +183,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
                 Some(FloatingAddress { ipv4, ipv6, interface: interface.unwrap_or_default(), dns_names });
             let response =
                 service.set_floating_address(client.request(SetFloatingAddressRequest { address })).await;
-            let response = response.map_err(client.failure())?.into_inner();
+            let response = response?.into_inner();
             response.warnings.iter().for_each(|warning| remark("warning", warning));
             let setting = Setting::new(response.address);
             out.answer(&setting, || {
@@ -205,7 +193,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         }
         Action::Show => {
             let response = service.get_floating_address(client.request(GetFloatingAddressRequest {})).await;
-            let response = response.map_err(client.failure())?.into_inner();
+            let response = response?.into_inner();
             let since = timestamp(response.held_since.as_ref()).map(local);
             let shown = Shown::new(response);
             out.answer(&shown, || shown.text(since))?;
@@ -213,7 +201,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         Action::Remove => {
             let response =
                 service.remove_floating_address(client.request(RemoveFloatingAddressRequest {})).await;
-            let removed = response.map_err(client.failure())?.into_inner().removed;
+            let removed = response?.into_inner().removed;
             let text = if removed {
                 "the floating address was removed\n"
             } else {
@@ -222,5 +210,5 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             out.answer(&json!({ "removed": removed }), || text.to_owned())?;
         }
     }
-    Ok(Exit::Success)
+    Ok(())
 }

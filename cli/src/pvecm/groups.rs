@@ -9,7 +9,6 @@ use super::view;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns},
 };
 
@@ -53,13 +52,12 @@ impl Group {
     }
 }
 
-pub(super) async fn run(_: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(_: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let names = view::node_names(client).await?;
     let request = client.request(ListGroupsRequest {});
-    let answer = client.membership().list_groups(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.membership().list_groups(request).await?.into_inner();
     let groups: Vec<Group> = answer.groups.iter().map(|group| Group::new(group, &names)).collect();
-    out.answer(&groups, || text(&groups))?;
-    Ok(Exit::Success)
+    out.answer(&groups, || text(&groups))
 }
 
 fn text(groups: &[Group]) -> String {

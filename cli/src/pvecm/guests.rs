@@ -6,7 +6,6 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns},
 };
 
@@ -35,12 +34,11 @@ impl From<Guest> for Listed {
     }
 }
 
-pub(super) async fn run(_args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(_args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListGuestsRequest::default());
-    let guests = client.status().list_guests(request).await.map_err(client.failure())?.into_inner().guests;
+    let guests = client.status().list_guests(request).await?.into_inner().guests;
     let guests: Vec<Listed> = guests.into_iter().map(Listed::from).collect();
-    out.answer(&guests, || text(&guests))?;
-    Ok(Exit::Success)
+    out.answer(&guests, || text(&guests))
 }
 
 fn text(guests: &[Listed]) -> String {

@@ -14,7 +14,6 @@ use super::view::rfc3339;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns, printable, remark},
     time::{local, parse_duration, timestamp},
 };
@@ -76,15 +75,6 @@ impl Scope {
 }
 
 impl Args {
-    /// The command as the user knows it.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::List => "pvecm health list",
-            Action::Mute { .. } => "pvecm health mute",
-            Action::Unmute(_) => "pvecm health unmute",
-        }
-    }
-
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
         !matches!(self.action, Action::List)
@@ -142,12 +132,12 @@ impl From<Mute> for Muted {
     }
 }
 
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut service = client.diagnostics();
     match &args.action {
         Action::List => {
             let request = client.request(ListFindingsRequest {});
-            let list = service.list_findings(request).await.map_err(client.failure())?.into_inner();
+            let list = service.list_findings(request).await?.into_inner();
             let found = |list: &[Finding]| list.iter().cloned().map(Found::from).collect::<Vec<_>>();
             let document = json!({
                 "findings": found(&list.findings),
@@ -161,7 +151,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
             let ([id, node, object], duration) = (scope.fields(), (*period).try_into().ok());
             let request =
                 client.request(MuteFindingRequest { id, node, object, reason: reason.clone(), duration });
-            let response = service.mute_finding(request).await.map_err(client.failure())?.into_inner();
+            let response = service.mute_finding(request).await?.into_inner();
             if response.matched == 0 {
                 remark("warning", "no current finding matches this mute; see 'pvecm health list'");
             }
@@ -172,11 +162,11 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         Action::Unmute(scope) => {
             let [id, node, object] = scope.fields();
             let request = client.request(UnmuteFindingRequest { id: id.clone(), node, object });
-            service.unmute_finding(request).await.map_err(client.failure())?;
+            service.unmute_finding(request).await?;
             out.answer(&json!({ "id": id }), || format!("removed the mute of {id}\n"))?;
         }
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 fn time(time: Option<&prost_types::Timestamp>) -> String {

@@ -3,7 +3,7 @@
 use clap::CommandFactory as _;
 
 use super::Cli;
-use crate::{error::Error, exit::Exit, output::Output};
+use crate::{error::Error, output::Output};
 
 /// Show help for pvecm or one of its commands.
 #[derive(Debug, clap::Args)]
@@ -21,16 +21,14 @@ pub(crate) struct Args {
     verbose: bool,
 }
 
-pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<(), Error> {
     let mut root = Cli::command();
     root.build();
     let mut command = &mut root;
     for word in &args.command {
-        let unknown =
-            || Error::Parameters(vec![format!("command: unknown command '{}'", args.command.join(" "))]);
+        let unknown = || Error::invalid(format!("command: unknown command '{}'", args.command.join(" ")));
         command = command.find_subcommand_mut(word).ok_or_else(unknown)?;
     }
     let text = if args.verbose { command.render_long_help() } else { command.render_help() };
-    out.raw(text.to_string().as_bytes())?;
-    Ok(Exit::Success)
+    out.raw(text.to_string().as_bytes())
 }

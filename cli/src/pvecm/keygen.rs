@@ -11,7 +11,7 @@ use std::{
 
 use rand::Rng as _;
 
-use crate::{error::Error, exit::Exit};
+use crate::error::Error;
 
 /// Bytes of a key: the default of corosync-keygen(8) in corosync 3.
 const KEY_BYTES: usize = 256;
@@ -32,10 +32,10 @@ pub(crate) struct Args {
     file: PathBuf,
 }
 
-pub(super) fn run(args: &Args) -> Result<Exit, Error> {
+pub(super) fn run(args: &Args) -> Result<(), Error> {
     let written = write(&args.file);
     written.map_err(|source| Error::WriteKey { path: args.file.clone(), source })?;
-    Ok(Exit::Success)
+    Ok(())
 }
 
 fn write(path: &Path) -> io::Result<()> {

@@ -6,7 +6,6 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns, printable},
     time::{local, timestamp},
 };
@@ -56,13 +55,12 @@ impl From<LogEntry> for Entry {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ReadLogRequest { max: args.max, user: args.user });
-    let entries = client.status().read_log(request).await.map_err(client.failure())?.into_inner().entries;
+    let entries = client.status().read_log(request).await?.into_inner().entries;
     let text = text(&entries);
     let entries: Vec<Entry> = entries.into_iter().map(Entry::from).collect();
-    out.answer(&entries, || text)?;
-    Ok(Exit::Success)
+    out.answer(&entries, || text)
 }
 
 fn text(entries: &[LogEntry]) -> String {

@@ -49,15 +49,6 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The full command name.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::Enable(_) => "pvecm maintenance enable",
-            Action::Disable(_) => "pvecm maintenance disable",
-            Action::Status { .. } => "pvecm maintenance status",
-        }
-    }
-
     /// Whether the command may modify the cluster.
     pub(super) const fn may_change(&self) -> bool {
         matches!(self.action, Action::Enable(Enable { dry_run: false, .. }) | Action::Disable(_))
@@ -133,7 +124,7 @@ struct Disable {
     no_wait: bool,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     match args.action {
         Action::Enable(args) => enable(&args, client, out).await,
         Action::Disable(args) => disable(&args, client, out).await,
@@ -141,7 +132,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     }
 }
 
-async fn enable(args: &Enable, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn enable(args: &Enable, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let unplaced = match args.unplaced {
         None => UnplacedPolicy::Unspecified,
         Some(Unplaced::Leave) => UnplacedPolicy::Leave,
@@ -155,24 +146,24 @@ async fn enable(args: &Enable, client: &Client, out: &mut Output<'_>) -> Result<
         wait: false,
     });
     let response = MaintenanceServiceClient::new(client.channel()).enable_maintenance(request).await;
-    let response = response.map_err(client.failure())?.into_inner();
+    let response = response?.into_inner();
     let is_feasible = print_plan(args, response, out)?;
     if dry_run || args.no_wait {
-        return Ok(if is_feasible { Exit::Success } else { Exit::Failed });
+        return Exit::Failed.unless(is_feasible);
     }
     follow(&args.node, true, client, out).await
 }
 
-async fn disable(args: &Disable, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn disable(args: &Disable, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request =
         DisableMaintenanceRequest { node: args.node.clone(), no_return: args.no_return, wait: false };
     let response =
         MaintenanceServiceClient::new(client.channel()).disable_maintenance(client.request(request)).await;
-    let was_enabled = response.map_err(client.failure())?.into_inner().was_enabled;
+    let was_enabled = response?.into_inner().was_enabled;
     let state = if was_enabled { "is no longer" } else { "is not" };
     let document = json!({ "event": "disabled", "node": args.node, "was_enabled": was_enabled });
     out.line(&document, || format!("node '{}' {state} in maintenance", args.node))?;
-    if args.no_wait { Ok(Exit::Success) } else { follow(&args.node, false, client, out).await }
+    if args.no_wait { Ok(()) } else { follow(&args.node, false, client, out).await }
 }
 
 async fn get(node: &str, client: &Client) -> Result<GetMaintenanceStatusResponse, tonic::Status> {
@@ -202,7 +193,7 @@ impl Follower {
             };
             if began.elapsed() >= OUTAGE_MAX {
                 remark("note", "the request stays in effect; see 'pvecm maintenance status'");
-                return Err(client.failure()(error));
+                return Err(error.into());
             }
         }
     }
@@ -232,7 +223,7 @@ pub(super) fn blocked(message: String) -> Error {
 }
 
 /// Waits until the node is drained, or its guests are back.
-async fn follow(node: &str, enable: bool, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn follow(node: &str, enable: bool, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut follower = Follower::default();
     let (phase, text) = loop {
         let status = Follower::poll(node, client).await?.nodes.pop().unwrap_or_default();
@@ -257,12 +248,11 @@ async fn follow(node: &str, enable: bool, client: &Client, out: &mut Output<'_>)
             _ => {}
         }
     };
-    out.line(&json!({ "event": phase, "node": node }), || text)?;
-    Ok(Exit::Success)
+    out.line(&json!({ "event": phase, "node": node }), || text)
 }
 
-async fn show(node: String, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let status = get(&node, client).await.map_err(client.failure())?;
+async fn show(node: String, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let status = get(&node, client).await?;
     print_status(&node, &status, out)?;
-    Ok(Exit::Success)
+    Ok(())
 }

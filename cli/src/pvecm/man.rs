@@ -6,7 +6,7 @@ use clap::CommandFactory as _;
 use clap_mangen::Man;
 
 use super::{Cli, programs};
-use crate::{error::Error, exit::Exit, output::Output};
+use crate::{error::Error, output::Output};
 
 /// Print the pvecm man page, or write the man pages of all tools (qm, pct, ...) to a directory.
 #[derive(Debug, clap::Args)]
@@ -34,7 +34,7 @@ enum Page {
     CorosyncConf,
 }
 
-pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<(), Error> {
     match &args.dir {
         None if args.page == Page::CorosyncConf => out.raw(corosync_conf::manual::man_page().as_bytes())?,
         Some(dir) => {
@@ -48,7 +48,7 @@ pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
             out.raw(&page)?;
         }
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 #[cfg(test)]

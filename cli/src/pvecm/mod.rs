@@ -47,8 +47,6 @@ mod user;
 mod view;
 mod web;
 
-pub use run::main;
-
 use clap::{Parser, Subcommand};
 
 use crate::global::Global;

@@ -79,7 +79,7 @@ fn duration(text: &str) -> Result<Duration, DurationError> {
     parse_duration(text)
 }
 
-pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<(), Error> {
     let endpoints = args.endpoints()?;
     let plan = args.plan(&endpoints)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -91,7 +91,7 @@ pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
             source,
         })?;
     out.answer(&report, || columns(&report.table()) + &report.summary())?;
-    Ok(if report.verdict == Verdict::Pass { Exit::Success } else { Exit::Unfit })
+    Exit::Unfit.unless(report.verdict == Verdict::Pass)
 }
 
 impl Args {
@@ -139,7 +139,7 @@ impl Args {
         let (count, interval) = if self.soak { SOAK } else { BURST };
         let count = self.count.unwrap_or(count);
         if count > COUNT_MAX {
-            return Err(Error::Parameters(vec![format!("count: must be at most {COUNT_MAX}")]));
+            return Err(Error::invalid(format!("count: must be at most {COUNT_MAX}")));
         }
         let nodes = u8::try_from(endpoints.nodes.len()).expect("clap has counted the addresses");
         Ok(Plan {

@@ -6,7 +6,6 @@ use super::view::{self, DeviceBlock, Member};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
     time::{local, timestamp},
 };
@@ -28,7 +27,7 @@ pub(crate) struct Args {
     verbose: bool,
 }
 
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let votes = view::quorum_status(client).await?;
     if votes.ring.is_none() || view::members(&votes).is_empty() {
         return Err(Error::NoRing { reason: votes.reason });
@@ -39,13 +38,13 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     if args.verbose {
         certificates(client).await?;
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 /// When the certificates of all nodes end.
 async fn certificates(client: &Client) -> Result<(), Error> {
     let answer = client.cluster().get_cluster(client.request(GetClusterRequest {})).await;
-    for node in answer.map_err(client.failure())?.into_inner().nodes {
+    for node in answer?.into_inner().nodes {
         let end = timestamp(node.certificate_expires.as_ref());
         let end = end.map_or_else(|| "not published".to_owned(), |end| format!("valid until {}", local(end)));
         remark("certificate", &format!("{}: {end}", node.name));

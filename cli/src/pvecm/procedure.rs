@@ -10,7 +10,6 @@ use super::view::rfc3339;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns, printable},
     procedure::{cancel, follow, print_event},
     time::{local, timestamp},
@@ -65,22 +64,13 @@ struct Listed<'a> {
 }
 
 impl Args {
-    /// The command as the user knows it.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::List => "pvecm procedure list",
-            Action::Watch { .. } => "pvecm procedure watch",
-            Action::Cancel { .. } => "pvecm procedure cancel",
-        }
-    }
-
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
         matches!(self.action, Action::Cancel { .. })
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     match args.action {
         Action::List => list(client, out).await?,
         Action::Watch { id } => {
@@ -94,13 +84,13 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             out.answer(&serde_json::json!({ "id": id }), text)?;
         }
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListProceduresRequest::default());
     let response = ProcedureServiceClient::new(client.channel()).list_procedures(request).await;
-    let procedures = response.map_err(client.failure())?.into_inner().procedures;
+    let procedures = response?.into_inner().procedures;
     let listed: Vec<Listed<'_>> = procedures.iter().map(listed).collect();
     out.answer(&listed, || {
         let header = ["ID", "STARTED", "STATE", "DESCRIPTION"].map(str::to_owned).to_vec();
@@ -110,8 +100,7 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
             vec![procedure.id.clone(), started, state(procedure).to_owned(), description]
         };
         columns(&std::iter::once(header).chain(procedures.iter().map(row)).collect::<Vec<_>>())
-    })?;
-    Ok(())
+    })
 }
 
 fn listed(procedure: &Procedure) -> Listed<'_> {

@@ -11,7 +11,6 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
     procedure::{follow, print_event},
 };
@@ -75,15 +74,14 @@ struct Changed {
     steps: Vec<String>,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = ChangeAddressRequest {
         addresses: args.nodes.into_iter().flat_map(|node| node.0).collect(),
         gateway_address: args.gateway.map(|address| address.to_string()).unwrap_or_default(),
         dry_run: args.dry_run,
     };
     let request = deadline(request, client.timeout_or(VALIDATION_TIMEOUT));
-    let plan = NodeServiceClient::new(client.channel()).change_address(request).await;
-    let plan = plan.map_err(client.failure())?.into_inner();
+    let plan = NodeServiceClient::new(client.channel()).change_address(request).await?.into_inner();
     plan.warnings.iter().for_each(|warning| remark("warning", warning));
     let mut changed = Changed { dry_run: args.dry_run, steps: plan.steps, ..Changed::default() };
     if !plan.procedure_id.is_empty() {
@@ -91,8 +89,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         changed.config_version = Some(result.config_version).filter(|version| *version > 0);
         (changed.gateway, changed.unreachable) = (Some(result.gateway_address), result.unreachable_nodes);
     }
-    out.answer(&changed, || text(&changed))?;
-    Ok(Exit::Success)
+    out.answer(&changed, || text(&changed))
 }
 
 fn text(changed: &Changed) -> String {

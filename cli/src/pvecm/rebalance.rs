@@ -7,7 +7,7 @@ use quorate_proto::ha::v1::{
 use serde_json::json;
 
 use super::maintenance::{Follower, Move, blocked};
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Propose the fewest migrations that even out the load, and optionally run them.
 ///
@@ -48,18 +48,18 @@ impl Args {
     }
 }
 
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut service = MaintenanceServiceClient::new(client.channel());
     if args.cancel {
         let response = service.cancel_rebalance(client.request(CancelRebalanceRequest {})).await;
-        let dropped = response.map_err(client.failure())?.into_inner().dropped;
+        let dropped = response?.into_inner().dropped;
         out.answer(&json!({ "dropped": dropped }), || format!("{dropped} migration(s) dropped\n"))?;
-        return Ok(Exit::Success);
+        return Ok(());
     }
     let Args { apply, containers, max_moves, .. } = *args;
     let request =
         client.request(RebalanceRequest { apply, containers, max_moves, ..RebalanceRequest::default() });
-    let plan = service.rebalance(request).await.map_err(client.failure())?.into_inner();
+    let plan = service.rebalance(request).await?.into_inner();
     let moves: Vec<Move> = plan.moves.iter().map(Move::from).collect();
     let (before, after) = (plan.imbalance_before, plan.imbalance_after);
     out.line(
@@ -84,7 +84,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         },
     )?;
     if plan.id == 0 || args.no_wait {
-        return Ok(Exit::Success);
+        return Ok(());
     }
     let mut follower = Follower::default();
     loop {
@@ -102,7 +102,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
                 return Err(blocked(text));
             }
             out.line(&json!({ "event": "rebalanced", "moved": moved }), || text)?;
-            return Ok(Exit::Success);
+            return Ok(());
         }
     }
 }

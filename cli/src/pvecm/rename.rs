@@ -10,7 +10,6 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
     procedure::{follow, print_event},
 };
@@ -48,20 +47,18 @@ struct Renamed {
     steps: Vec<String>,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (name, dry_run) = (args.name.to_string(), args.dry_run);
     let request =
         deadline(RenameNodeRequest { name: name.clone(), dry_run }, client.timeout_or(VALIDATION_TIMEOUT));
-    let plan = NodeServiceClient::new(client.channel()).rename_node(request).await;
-    let plan = plan.map_err(client.failure())?.into_inner();
+    let plan = NodeServiceClient::new(client.channel()).rename_node(request).await?.into_inner();
     plan.warnings.iter().for_each(|warning| remark("warning", warning));
     let old_name = match plan.procedure_id.as_str() {
         "" => None,
         id => Some(follow::<RenameResult>(client, id, print_event).await?.old_name),
     };
     let renamed = Renamed { name, old_name, dry_run, steps: plan.steps };
-    out.answer(&renamed, || text(&renamed))?;
-    Ok(Exit::Success)
+    out.answer(&renamed, || text(&renamed))
 }
 
 fn text(Renamed { name, old_name, steps, .. }: &Renamed) -> String {

@@ -125,17 +125,6 @@ enum Reboot {
 }
 
 impl Args {
-    /// The full command name.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::Start(_) => "pvecm rolling-update start",
-            Action::Status { .. } => "pvecm rolling-update status",
-            Action::Pause => "pvecm rolling-update pause",
-            Action::Resume(_) => "pvecm rolling-update resume",
-            Action::Cancel(_) => "pvecm rolling-update cancel",
-        }
-    }
-
     /// Whether the command may modify the cluster.
     pub(super) const fn may_change(&self) -> bool {
         !matches!(self.action, Action::Status { .. } | Action::Start(Start { dry_run: true, .. }))
@@ -162,24 +151,21 @@ impl Start {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut service = UpdateServiceClient::new(client.channel());
     let is_cancel = matches!(args.action, Action::Cancel(_));
     // The update, and the log line after which to follow it.
     let (update, after) = match args.action {
         Action::Start(start) if start.dry_run => {
             let request = client.storage_request(PlanRollingUpdateRequest { options: Some(start.options()) });
-            let plan = Plan::from(
-                service.plan_rolling_update(request).await.map_err(client.failure())?.into_inner(),
-            );
+            let plan = Plan::from(service.plan_rolling_update(request).await?.into_inner());
             out.answer(&plan, || plan_text(&plan))?;
-            return Ok(if plan.ready { Exit::Success } else { Exit::Unfit });
+            return Exit::Unfit.unless(plan.ready);
         }
         Action::Start(start) => {
             let request =
                 client.storage_request(StartRollingUpdateRequest { options: Some(start.options()) });
-            let response =
-                service.start_rolling_update(request).await.map_err(client.failure())?.into_inner();
+            let response = service.start_rolling_update(request).await?.into_inner();
             (response.update, (!start.wait.detach).then_some(0))
         }
         Action::Status { follow } => {
@@ -189,16 +175,16 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         }
         Action::Pause => {
             let response = service.pause_rolling_update(client.request(PauseRollingUpdateRequest {})).await;
-            (response.map_err(client.failure())?.into_inner().update, None)
+            (response?.into_inner().update, None)
         }
         Action::Resume(Detach { detach }) => {
             let response = service.resume_rolling_update(client.request(ResumeRollingUpdateRequest {})).await;
-            let response = response.map_err(client.failure())?.into_inner();
+            let response = response?.into_inner();
             (response.update, (!detach).then_some(response.log_after))
         }
         Action::Cancel(Detach { detach }) => {
             let response = service.cancel_rolling_update(client.request(CancelRollingUpdateRequest {})).await;
-            let response = response.map_err(client.failure())?.into_inner();
+            let response = response?.into_inner();
             (response.update, (!detach).then_some(response.log_after))
         }
     };
@@ -207,18 +193,14 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             update.as_ref().map_or_else(|| "No rolling update has been started.\n".to_owned(), status_text)
         };
         out.answer(&update.as_ref().map(Update::from), text)?;
-        return Ok(if update.is_some_and(|it| it.state() == State::Failed) {
-            Exit::Unfit
-        } else {
-            Exit::Success
-        });
+        return Exit::Unfit.unless(update.is_none_or(|it| it.state() != State::Failed));
     };
     let mut interrupts = signal(SignalKind::interrupt()).map_err(|error| Error::Start(error.into()))?;
     let ended = tokio::select! {
         ended = follow(client, &update.id, after, out) => ended?,
         _ = interrupts.recv() => {
             remark("note", STILL_RUNNING);
-            return Ok(Exit::Failed);
+            return Err(Error::Reported(Exit::Failed));
         }
     };
     if out.is_json() {
@@ -232,16 +214,16 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         }
         State::Paused => {
             remark("note", "'pvecm rolling-update resume' continues the update");
-            Ok(Exit::Unfit)
+            Err(Error::Reported(Exit::Unfit))
         }
-        _ => Ok(Exit::Success),
+        _ => Ok(()),
     }
 }
 
 async fn get(client: &Client, log_after: u64) -> Result<GetRollingUpdateResponse, Error> {
     let request = client.with_new_deadline().request(GetRollingUpdateRequest { log_after });
     let response = UpdateServiceClient::new(client.channel()).get_rolling_update(request).await;
-    Ok(response.map_err(client.failure())?.into_inner())
+    Ok(response?.into_inner())
 }
 
 /// Like [`get`], but waits while the update restarts this node's daemons.

@@ -1,12 +1,4 @@
-//! From the arguments of the process to its exit status.
-
-use std::{
-    ffi::OsString,
-    io::{self, Write},
-    process::ExitCode,
-};
-
-use clap::{CommandFactory as _, Parser as _};
+//! Dispatches the commands of `pvecm`.
 
 use super::{
     Cli, Command, add, adopt, apiver, capacity, cfg, completion, create, delnode, doctor, evacuate, expected,
@@ -14,182 +6,123 @@ use super::{
     nodes, notification, procedure, qdevice, readdress, rebalance, rename, rolling_update, separate,
     shutdown, status, token, updatecerts, user, web,
 };
-use crate::{
-    client::{self, Client},
-    error::Error,
-    exit::Exit,
-    output::Output,
-    program::normalised,
-    usage,
-};
+use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
 
-/// Runs `pvecm` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let arguments = match normalised::<Cli>(arguments) {
-        Ok(arguments) => arguments,
-        Err(error) => return usage::print(&error).into(),
-    };
-    let cli = match Cli::try_parse_from(&arguments) {
-        Ok(cli) => cli,
-        Err(error) => return usage::complain(&Cli::command(), &arguments, &error).into(),
-    };
-    let on_failure = exit_on_failure(&cli.command);
-    let changes = may_change(&cli.command);
-    let exit = match run(cli) {
-        Ok(exit) => exit,
-        Err(error) if error.is_broken_pipe() => Exit::Success,
-        Err(error) => {
-            let report = if changes { error.report_of_change() } else { error.report() };
-            let _ = writeln!(io::stderr().lock(), "{report}");
-            on_failure
+impl Program for Cli {
+    fn global(&self) -> &Global {
+        &self.global
+    }
+
+    fn failure(&self) -> Exit {
+        match &self.command {
+            Command::Status(_) | Command::Nodes(_) | Command::Expected(_) => Exit::EngineFailed,
+            _ => Exit::Failed,
         }
-    };
-    exit.into()
-}
-
-/// How this command says that it failed.
-fn exit_on_failure(command: &Command) -> Exit {
-    match command {
-        Command::Status(_) | Command::Nodes(_) | Command::Expected(_) => Exit::EngineFailed,
-        _ => Exit::Failed,
     }
-}
 
-/// Whether the command may change something.
-const fn may_change(command: &Command) -> bool {
-    match command {
-        Command::Create(_)
-        | Command::Add(_)
-        | Command::Adopt(_)
-        | Command::Updatecerts(_)
-        | Command::Expected(_)
-        | Command::Rename(_)
-        | Command::Readdress(_)
-        | Command::Delnode(_) => true,
-        Command::Health(args) => args.may_change(),
-        Command::Token(args) => args.may_change(),
-        Command::Separate(args) => args.may_change(),
-        Command::User(args) => args.may_change(),
-        Command::Evacuate(args) => args.may_change(),
-        Command::Shutdown(args) => args.may_change(),
-        Command::Maintenance(args) => args.may_change(),
-        Command::Rebalance(args) => args.may_change(),
-        Command::Qdevice(args) => args.may_change(),
-        Command::Link(args) => args.may_change(),
-        Command::FloatingAddress(args) => args.may_change(),
-        Command::Notification(args) => args.may_change(),
-        Command::Procedure(args) => args.may_change(),
-        Command::RollingUpdate(args) => args.may_change(),
-        Command::Cfg(args) => args.may_change(),
-        _ => false,
+    fn may_change(&self) -> bool {
+        match &self.command {
+            Command::Create(_)
+            | Command::Add(_)
+            | Command::Adopt(_)
+            | Command::Updatecerts(_)
+            | Command::Expected(_)
+            | Command::Rename(_)
+            | Command::Readdress(_)
+            | Command::Delnode(_) => true,
+            Command::Health(args) => args.may_change(),
+            Command::Token(args) => args.may_change(),
+            Command::Separate(args) => args.may_change(),
+            Command::User(args) => args.may_change(),
+            Command::Evacuate(args) => args.may_change(),
+            Command::Shutdown(args) => args.may_change(),
+            Command::Maintenance(args) => args.may_change(),
+            Command::Rebalance(args) => args.may_change(),
+            Command::Qdevice(args) => args.may_change(),
+            Command::Link(args) => args.may_change(),
+            Command::FloatingAddress(args) => args.may_change(),
+            Command::Notification(args) => args.may_change(),
+            Command::Procedure(args) => args.may_change(),
+            Command::RollingUpdate(args) => args.may_change(),
+            Command::Cfg(args) => args.may_change(),
+            _ => false,
+        }
     }
-}
 
-fn run(cli: Cli) -> Result<Exit, Error> {
-    let mut stdout = io::stdout().lock();
-    let mut out = Output::new(cli.global.output, &mut stdout);
-    match cli.command {
-        Command::Apiver(args) => apiver::run(&args, &mut out),
-        Command::Keygen(args) => keygen::run(&args),
-        Command::Completion(args) => completion::run(&args, &mut out),
-        Command::Man(args) => man::run(&args, &mut out),
-        Command::Help(args) => help::run(&args, &mut out),
-        Command::Netcheck(args) => netcheck::run(&args, &mut out),
-        Command::Doctor(doctor::Args { proxmox: Some(path), .. }) => doctor::proxmox::run(&path, &mut out),
-        command => client::block_on(&cli.global, name(&command), async |client| {
-            call(command, client, &mut out).await
-        }),
+    fn run_locally(&self, out: &mut Output<'_>) -> Option<Result<(), Error>> {
+        Some(match &self.command {
+            Command::Apiver(args) => apiver::run(args, out),
+            Command::Keygen(args) => keygen::run(args),
+            Command::Completion(args) => completion::run(args, out),
+            Command::Man(args) => man::run(args, out),
+            Command::Help(args) => help::run(args, out),
+            Command::Netcheck(args) => netcheck::run(args, out),
+            Command::Doctor(doctor::Args { proxmox: Some(path), .. }) => doctor::proxmox::run(path, out),
+            _ => return None,
+        })
     }
-}
 
-/// The command as the user knows it: the name of its trace.
-const fn name(command: &Command) -> &'static str {
-    match command {
-        Command::Create(_) => "pvecm create",
-        Command::Add(_) => "pvecm add",
-        Command::Adopt(_) => "pvecm adopt",
-        Command::Status(_) => "pvecm status",
-        Command::Nodes(_) => "pvecm nodes",
-        Command::Expected(_) => "pvecm expected",
-        Command::Delnode(_) => "pvecm delnode",
-        Command::Separate(_) => "pvecm separate",
-        Command::Rename(_) => "pvecm rename",
-        Command::Readdress(_) => "pvecm readdress",
-        Command::Evacuate(_) => "pvecm evacuate",
-        Command::Shutdown(_) => "pvecm shutdown",
-        Command::Explain(_) => "pvecm explain",
-        Command::Capacity(_) => "pvecm capacity",
-        Command::Maintenance(args) => args.name(),
-        Command::Rebalance(_) => "pvecm rebalance",
-        Command::Doctor(_) => "pvecm doctor",
-        Command::Health(args) => args.name(),
-        Command::Token(args) => args.name(),
-        Command::Web(_) => "pvecm web",
-        Command::User(args) => args.name(),
-        Command::Qdevice(args) => args.name(),
-        Command::Link(args) => args.name(),
-        Command::FloatingAddress(args) => args.name(),
-        Command::Notification(args) => args.name(),
-        Command::Procedure(args) => args.name(),
-        Command::RollingUpdate(args) => args.name(),
-        Command::Cfg(args) => args.name(),
-        Command::Groups(_) => "pvecm groups",
-        Command::Guests(_) => "pvecm guests",
-        Command::Log(_) => "pvecm log",
-        Command::Netcheck(_) => "pvecm netcheck",
-        Command::Keygen(_) => "pvecm keygen",
-        Command::Updatecerts(_) => "pvecm updatecerts",
-        Command::Apiver(_) | Command::Completion(_) | Command::Man(_) | Command::Help(_) => "pvecm",
-    }
-}
-
-/// The commands that need a daemon.
-async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    match command {
-        Command::Create(args) => create::run(args, client, out).await,
-        Command::Add(args) => add::run(args, client, out).await,
-        Command::Adopt(args) => adopt::run(&args, client, out).await,
-        Command::Status(args) => status::run(&args, client, out).await,
-        Command::Nodes(args) => nodes::run(&args, client, out).await,
-        Command::Expected(args) => expected::run(&args, client, out).await,
-        Command::Delnode(args) => delnode::run(args, client, out).await,
-        Command::Separate(args) => separate::run(args, client, out).await,
-        Command::Rename(args) => rename::run(args, client, out).await,
-        Command::Readdress(args) => readdress::run(args, client, out).await,
-        Command::Evacuate(args) => evacuate::run(args, client, out).await,
-        Command::Shutdown(args) => shutdown::run(args, client, out).await,
-        Command::Explain(args) => explain::run(&args, client, out).await,
-        Command::Capacity(args) => capacity::run(args, client, out).await,
-        Command::Maintenance(args) => maintenance::run(args, client, out).await,
-        Command::Rebalance(args) => rebalance::run(&args, client, out).await,
-        Command::Doctor(args) => doctor::run(&args, client, out).await,
-        Command::Health(args) => health::run(&args, client, out).await,
-        Command::Token(args) => token::run(args, client, out).await,
-        Command::Web(args) => web::run(&args, client, out).await,
-        Command::User(args) => user::run(args, client, out).await,
-        Command::Qdevice(args) => qdevice::run(args, client, out).await,
-        Command::Link(args) => link::run(args, client, out).await,
-        Command::FloatingAddress(args) => floating_address::run(args, client, out).await,
-        Command::Notification(args) => notification::run(args, client, out).await,
-        Command::Procedure(args) => procedure::run(args, client, out).await,
-        Command::RollingUpdate(args) => rolling_update::run(args, client, out).await,
-        Command::Cfg(args) => cfg::run(args, client, out).await,
-        Command::Groups(args) => groups::run(&args, client, out).await,
-        Command::Guests(args) => guests::run(&args, client, out).await,
-        Command::Log(args) => log::run(args, client, out).await,
-        Command::Updatecerts(args) => updatecerts::run(&args, client, out).await,
-        Command::Keygen(args) => keygen::run(&args),
-        Command::Apiver(args) => apiver::run(&args, out),
-        Command::Completion(args) => completion::run(&args, out),
-        Command::Man(args) => man::run(&args, out),
-        Command::Help(args) => help::run(&args, out),
-        Command::Netcheck(args) => netcheck::run(&args, out),
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+        match self.command {
+            Command::Create(args) => create::run(args, client, out).await,
+            Command::Add(args) => add::run(args, client, out).await,
+            Command::Adopt(args) => adopt::run(&args, client, out).await,
+            Command::Status(args) => status::run(&args, client, out).await,
+            Command::Nodes(args) => nodes::run(&args, client, out).await,
+            Command::Expected(args) => expected::run(&args, client, out).await,
+            Command::Delnode(args) => delnode::run(args, client, out).await,
+            Command::Separate(args) => separate::run(args, client, out).await,
+            Command::Rename(args) => rename::run(args, client, out).await,
+            Command::Readdress(args) => readdress::run(args, client, out).await,
+            Command::Evacuate(args) => evacuate::run(args, client, out).await,
+            Command::Shutdown(args) => shutdown::run(args, client, out).await,
+            Command::Explain(args) => explain::run(&args, client, out).await,
+            Command::Capacity(args) => capacity::run(args, client, out).await,
+            Command::Maintenance(args) => maintenance::run(args, client, out).await,
+            Command::Rebalance(args) => rebalance::run(&args, client, out).await,
+            Command::Doctor(args) => doctor::run(&args, client, out).await,
+            Command::Health(args) => health::run(&args, client, out).await,
+            Command::Token(args) => token::run(args, client, out).await,
+            Command::Web(args) => web::run(&args, client, out).await,
+            Command::User(args) => user::run(args, client, out).await,
+            Command::Qdevice(args) => qdevice::run(args, client, out).await,
+            Command::Link(args) => link::run(args, client, out).await,
+            Command::FloatingAddress(args) => floating_address::run(args, client, out).await,
+            Command::Notification(args) => notification::run(args, client, out).await,
+            Command::Procedure(args) => procedure::run(args, client, out).await,
+            Command::RollingUpdate(args) => rolling_update::run(args, client, out).await,
+            Command::Cfg(args) => cfg::run(args, client, out).await,
+            Command::Groups(args) => groups::run(&args, client, out).await,
+            Command::Guests(args) => guests::run(&args, client, out).await,
+            Command::Log(args) => log::run(args, client, out).await,
+            Command::Updatecerts(args) => updatecerts::run(&args, client, out).await,
+            Command::Keygen(_)
+            | Command::Apiver(_)
+            | Command::Completion(_)
+            | Command::Man(_)
+            | Command::Help(_)
+            | Command::Netcheck(_) => {
+                unreachable!("`run_locally` has run it")
+            }
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+
+    use clap::{CommandFactory as _, Parser as _};
+
     use super::*;
+    use crate::{
+        program::{normalised, parse},
+        usage,
+    };
+
+    fn name(line: &str) -> String {
+        parse::<Cli>(&normalised::<Cli>(line.split(' ').map(OsString::from)).unwrap()).unwrap().0
+    }
 
     fn parsed(line: &str) -> Result<Cli, clap::Error> {
         Cli::try_parse_from(normalised::<Cli>(line.split(' ').map(OsString::from))?)
@@ -261,8 +194,8 @@ mod tests {
             "pvecm guests",
             "pvecm doctor",
         ] {
-            assert_eq!(name(&parsed(line).unwrap().command), line);
-            assert!(!may_change(&parsed(line).unwrap().command), "{line}");
+            assert_eq!(name(line), line);
+            assert!(!parsed(line).unwrap().may_change(), "{line}");
         }
         for line in [
             "pvecm create lab",
@@ -281,14 +214,14 @@ mod tests {
             "pvecm cfg mkdir a",
             "pvecm cfg rm a",
         ] {
-            assert!(line.starts_with(name(&parsed(line).unwrap().command)), "{line}");
-            assert!(may_change(&parsed(line).unwrap().command), "{line}");
+            assert!(line.starts_with(&name(line)), "{line}");
+            assert!(parsed(line).unwrap().may_change(), "{line}");
         }
     }
 
     #[test]
     fn status_nodes_and_expected_fail_with_1_and_the_others_with_255() {
-        let failure = |line: &str| exit_on_failure(&parsed(line).unwrap().command).code();
+        let failure = |line: &str| parsed(line).unwrap().failure().code();
         assert_eq!(failure("pvecm status"), 1);
         assert_eq!(failure("pvecm nodes"), 1);
         assert_eq!(failure("pvecm expected 1"), 1);

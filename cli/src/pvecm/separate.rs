@@ -12,7 +12,6 @@ use crate::{
     ask::ask,
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
 };
 
@@ -76,7 +75,7 @@ impl Args {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let plan = call(client, args.force, true).await?;
     plan.warnings.iter().for_each(|warning| remark("warning", warning));
     if !args.dry_run && !args.yes {
@@ -110,12 +109,12 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     if !args.dry_run {
         separated.hints.iter().for_each(|hint| remark("next", hint));
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 async fn call(client: &Client, force: bool, validate_only: bool) -> Result<SeparateNodeResponse, Error> {
     let request = deadline(SeparateNodeRequest { force, validate_only }, client.timeout_or(TIMEOUT));
-    Ok(client.cluster().separate_node(request).await.map_err(client.failure())?.into_inner())
+    Ok(client.cluster().separate_node(request).await?.into_inner())
 }
 
 fn text(separated: &Separated) -> String {

@@ -13,7 +13,6 @@ use crate::{
     ask::ask,
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
     procedure,
 };
@@ -52,28 +51,24 @@ impl Args {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (mut power, timeout) = (PowerServiceClient::new(client.channel()), client.timeout_or(TIMEOUT));
     if args.cancel {
         let response =
             power.cancel_cluster_shutdown(deadline(CancelClusterShutdownRequest {}, timeout)).await;
-        let nodes = response.map_err(client.failure())?.into_inner().nodes;
+        let nodes = response?.into_inner().nodes;
         out.answer(&json!({ "nodes": nodes }), || match nodes.is_empty() {
             true => "no online node is shutting down\n".to_owned(),
             false => format!("cancelled the shutdown of {}; their guests start again\n", nodes.join(", ")),
         })?;
-        return Ok(Exit::Success);
+        return Ok(());
     }
     let request = |dry_run| deadline(ShutDownClusterRequest { force: args.force, dry_run }, timeout);
-    let mut plan = power
-        .shut_down_cluster(request(args.dry_run || !args.yes))
-        .await
-        .map_err(client.failure())?
-        .into_inner();
+    let mut plan = power.shut_down_cluster(request(args.dry_run || !args.yes)).await?.into_inner();
     plan.warnings.iter().for_each(|warning| remark("warning", warning));
     if args.dry_run {
         out.answer(&json!({ "vmids": plan.vmids, "nodes": plan.nodes }), || describe(&plan))?;
-        return Ok(Exit::Success);
+        return Ok(());
     }
     if !args.yes {
         let question = format!("{}Shut the cluster down? (yes/no): ", describe(&plan));
@@ -81,14 +76,13 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         if !matches!(line.map_err(|error| Error::Start(error.into()))??.trim(), "y" | "yes") {
             return Err(Error::NotConfirmed);
         }
-        plan = power.shut_down_cluster(request(false)).await.map_err(client.failure())?.into_inner();
+        plan = power.shut_down_cluster(request(false)).await?.into_inner();
     }
     let ClusterShutdownResult { nodes } =
         procedure::follow_or_cancel(client, &plan.procedure_id, procedure::print_event).await?;
     out.answer(&json!({ "vmids": plan.vmids, "nodes": nodes }), || {
         format!("{} node(s) are powering off\n", nodes.len())
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
 fn describe(plan: &ShutDownClusterResponse) -> String {

@@ -129,7 +129,7 @@ struct OverrideBlock {
 
 impl Args {
     /// Fails; but the text still tells which cluster this is, as the original's does.
-    fn fail(&self, cluster: Option<ClusterBlock>, error: Error, out: &mut Output<'_>) -> Result<Exit, Error> {
+    fn fail(&self, cluster: Option<ClusterBlock>, error: Error, out: &mut Output<'_>) -> Result<(), Error> {
         if let Some(cluster) = cluster.filter(|_| !out.is_json() && self.layout == Layout::Current) {
             out.file(cluster_text(&cluster).as_bytes())?;
         }
@@ -137,7 +137,7 @@ impl Args {
     }
 }
 
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let ring = match ring_status(client).await {
         Ok(ring) => ring,
         Err((cluster, error)) => return args.fail(cluster, error, out),
@@ -171,7 +171,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         remark("warning", &format!("no vote from the QDevice: {}", device.error));
     }
     store_notes(client, status.quorum.quorate).await;
-    Ok(if status.quorum.quorate { Exit::Success } else { Exit::NotQuorate })
+    Exit::NotQuorate.unless(status.quorum.quorate)
 }
 
 /// Prints configd's notes on corosync.conf, and why the store is read-only despite quorum. Prints nothing without configd.
@@ -194,7 +194,7 @@ async fn store_notes(client: &Client, is_quorate: bool) {
 async fn ring_status(client: &Client) -> Result<Ring, (Option<ClusterBlock>, Error)> {
     let failure = match client.membership().get_status(client.request(GetStatusRequest {})).await {
         Ok(answer) => return Ok(answer.into_inner()),
-        Err(status) => client.failure()(status),
+        Err(status) => Error::from(status),
     };
     // One that hangs has used the time up.
     let client = client.with_new_deadline();
@@ -204,7 +204,7 @@ async fn ring_status(client: &Client) -> Result<Ring, (Option<ClusterBlock>, Err
         Ok(cluster) => Err((Some(ClusterBlock::configured(cluster.into_inner())), failure)),
         Err(status) if view::is_clusterd_down(&status) => Err((None, failure)),
         // It knows better why membershipd is not there, such as a corosync.conf with mistakes.
-        Err(status) => Err((None, client.failure()(status))),
+        Err(status) => Err((None, Error::from(status))),
     }
 }
 

@@ -10,7 +10,6 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns, remark},
     time::{local, parse_duration, timestamp},
 };
@@ -33,15 +32,6 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The command as the user knows it.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::Create { .. } => "pvecm token create",
-            Action::List => "pvecm token list",
-            Action::Revoke { .. } => "pvecm token revoke",
-        }
-    }
-
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
         matches!(self.action, Action::Create { .. } | Action::Revoke { .. })
@@ -109,7 +99,7 @@ impl From<Token> for Listed {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     match args.action {
         Action::Create { lifetime, node } => create(lifetime, node, client, out).await,
         Action::List => list(client, out).await,
@@ -122,14 +112,13 @@ async fn create(
     node: Option<NodeName>,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    let too_long = || Error::Parameters(vec!["lifetime: too long".into()]);
+) -> Result<(), Error> {
+    let too_long = || Error::invalid("lifetime: too long");
     let request = CreateTokenRequest {
         lifetime: Some(prost_types::Duration::try_from(lifetime).map_err(|_| too_long())?),
         node_name: node.map(|name| name.to_string()).unwrap_or_default(),
     };
-    let answer =
-        client.cluster().create_token(client.request(request)).await.map_err(client.failure())?.into_inner();
+    let answer = client.cluster().create_token(client.request(request)).await?.into_inner();
     let expires = timestamp(answer.expires.as_ref());
     if !out.is_json()
         && let Some(expires) = expires
@@ -144,13 +133,12 @@ async fn create(
         token_id: answer.token_id,
         expires: expires.map(|time| time.to_string()),
     };
-    out.answer(&issued, || format!("{}\n", issued.token))?;
-    Ok(Exit::Success)
+    out.answer(&issued, || format!("{}\n", issued.token))
 }
 
-async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListTokensRequest {});
-    let tokens = client.cluster().list_tokens(request).await.map_err(client.failure())?.into_inner().tokens;
+    let tokens = client.cluster().list_tokens(request).await?.into_inner().tokens;
     let mut rows = vec![["ID", "EXPIRES", "NODE", "ISSUED BY"].map(str::to_owned).to_vec()];
     for token in &tokens {
         let expires = timestamp(token.expires.as_ref()).map_or_else(|| "-".to_owned(), local);
@@ -158,13 +146,11 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
         rows.push(vec![token.token_id.clone(), expires, node.to_owned(), token.issued_by.clone()]);
     }
     let tokens: Vec<Listed> = tokens.into_iter().map(Listed::from).collect();
-    out.answer(&tokens, || columns(&rows))?;
-    Ok(Exit::Success)
+    out.answer(&tokens, || columns(&rows))
 }
 
-async fn revoke(id: String, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn revoke(id: String, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(RevokeTokenRequest { token_id: id.clone() });
-    client.cluster().revoke_token(request).await.map_err(client.failure())?;
-    out.answer(&serde_json::json!({ "token_id": id, "revoked": true }), String::new)?;
-    Ok(Exit::Success)
+    client.cluster().revoke_token(request).await?;
+    out.answer(&serde_json::json!({ "token_id": id, "revoked": true }), String::new)
 }

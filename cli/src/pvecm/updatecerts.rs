@@ -14,7 +14,6 @@ use super::view;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
     time::{local, timestamp},
 };
@@ -70,15 +69,15 @@ struct Updated {
     authority_created: bool,
 }
 
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(UpdateCertificatesRequest { force: args.force });
     let answer = match client.cluster().update_certificates(request).await {
         Ok(answer) => answer.into_inner(),
         Err(status) if args.silent => {
             remark("warning", &format!("certificates are not up to date: {}", status.message()));
-            return Ok(Exit::Success);
+            return Ok(());
         }
-        Err(status) => return Err(client.failure()(status)),
+        Err(status) => return Err(status.into()),
     };
     if answer.authority_created {
         remark(
@@ -90,7 +89,9 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         remark("warning", &format!("node '{node}' switches to the new CA once it is online and in sync"));
     }
     match update_ssh_keys(args, client).await {
-        Err(error) if args.silent => remark("warning", &format!("SSH keys are not up to date: {error}")),
+        Err(error) if args.silent => {
+            remark("warning", &format!("SSH keys are not up to date: {}", client.explain(error)))
+        }
         result => result?,
     }
     let updated = Updated {
@@ -106,8 +107,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         Some(end) => format!("this node's certificate is valid until {}\n", local(end)),
         None => String::new(),
     };
-    out.answer(&updated, text)?;
-    Ok(Exit::Success)
+    out.answer(&updated, text)
 }
 
 async fn update_ssh_keys(args: &Args, client: &Client) -> Result<(), Error> {
@@ -118,6 +118,6 @@ async fn update_ssh_keys(args: &Args, client: &Client) -> Result<(), Error> {
     };
     let request = client.request(UpdateSshKeysRequest { local_files: local_files.into() });
     let response = SshKeyServiceClient::new(client.channel()).update_ssh_keys(request).await;
-    response.map_err(client.failure())?.into_inner().notes.iter().for_each(|note| remark("note", note));
+    response?.into_inner().notes.iter().for_each(|note| remark("note", note));
     Ok(())
 }

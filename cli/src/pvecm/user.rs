@@ -9,7 +9,6 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns, printable, remark},
     password,
 };
@@ -133,43 +132,31 @@ pub(super) async fn warn_of_restrictions(client: &Client) {
 }
 
 impl Args {
-    /// The command as the user knows it.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::List => "pvecm user list",
-            Action::Add { .. } => "pvecm user add",
-            Action::Passwd { .. } => "pvecm user passwd",
-            Action::Role { .. } => "pvecm user role",
-            Action::Remove { .. } => "pvecm user remove",
-            Action::Logout { .. } => "pvecm user logout",
-        }
-    }
-
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
         !matches!(self.action, Action::List)
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (name, role, password) = match args.action {
         Action::List => return list(client, out).await,
         Action::Remove { name } => {
             let request = client.request(DeleteUserRequest { name });
-            client.access().delete_user(request).await.map_err(client.failure())?;
-            return Ok(Exit::Success);
+            client.access().delete_user(request).await?;
+            return Ok(());
         }
         Action::Logout { name } => {
             let request = client.request(EndSessionsRequest { user: name.unwrap_or_default() });
-            client.access().end_sessions(request).await.map_err(client.failure())?;
-            return Ok(Exit::Success);
+            client.access().end_sessions(request).await?;
+            return Ok(());
         }
         Action::Add { name, role } => (name, role.into(), password::read_new()?),
         Action::Passwd { name } => (name, Role::Unspecified, password::read_new()?),
         Action::Role { name, role } => (name, role.into(), String::new()),
     };
     let request = client.request(SetUserRequest { name, role: role.into(), password });
-    let answer = client.access().set_user(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.access().set_user(request).await?.into_inner();
     let user = Listed::from(answer.user.unwrap_or_default());
     if !out.is_json() {
         if !user.restriction.is_empty() {
@@ -179,15 +166,14 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         } else {
             remark("warning", &format!("{} cannot log in; see 'pvecm user list'", user.name));
         }
-        return Ok(Exit::Success);
+        return Ok(());
     }
-    out.answer(&user, String::new)?;
-    Ok(Exit::Success)
+    out.answer(&user, String::new)
 }
 
-async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let answer = client.access().list_users(client.request(ListUsersRequest {})).await;
-    let users = answer.map_err(client.failure())?.into_inner().users;
+    let users = answer?.into_inner().users;
     let users: Vec<Listed> = users.into_iter().map(Listed::from).collect();
     let mut rows = vec![["NAME", "ROLE", "LOGIN", "COMMENT"].map(str::to_owned).to_vec()];
     for user in &users {
@@ -203,5 +189,5 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     if !out.is_json() {
         users.iter().for_each(Listed::warn_of_restriction);
     }
-    Ok(Exit::Success)
+    Ok(())
 }

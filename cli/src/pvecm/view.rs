@@ -192,7 +192,7 @@ pub(super) fn rfc3339(time: Option<&prost_types::Timestamp>) -> Option<String> {
 /// What the call says; for a node that does not vote, why not.
 pub(super) async fn quorum_status(client: &Client) -> Result<QuorumStatus, Error> {
     let request = client.request(GetStatusRequest {});
-    let answer = client.quorum().get_status(request).await.map_err(client.failure())?;
+    let answer = client.quorum().get_status(request).await?;
     let status = answer.into_inner().status.ok_or(Error::Incomplete("the status request"))?;
     if status.node_id == 0 { Err(no_ring(client, status.reason).await) } else { Ok(status) }
 }
@@ -203,11 +203,10 @@ pub(super) async fn quorum_status(client: &Client) -> Result<QuorumStatus, Error
 /// What the calls say; for a node without a ring, why it has none.
 pub(super) async fn node_names(client: &Client) -> Result<BTreeMap<u32, String>, Error> {
     let request = client.request(membership::ListMembersRequest {});
-    let members =
-        client.membership().list_members(request).await.map_err(client.failure())?.into_inner().members;
+    let members = client.membership().list_members(request).await?.into_inner().members;
     if members.is_empty() {
         let request = client.request(membership::GetStatusRequest {});
-        let ring = client.membership().get_status(request).await.map_err(client.failure())?.into_inner();
+        let ring = client.membership().get_status(request).await?.into_inner();
         return Err(no_ring(client, ring.down_reason).await);
     }
     Ok(members.into_iter().map(|member| (member.node_id, member.name)).collect())
@@ -217,7 +216,7 @@ pub(super) async fn node_names(client: &Client) -> Result<BTreeMap<u32, String>,
 pub(super) async fn no_ring(client: &Client, reason: String) -> Error {
     match client.cluster().get_cluster(client.request(GetClusterRequest {})).await {
         Ok(cluster) if cluster.get_ref().cluster_name.is_empty() => Error::NotClustered,
-        Err(status) if !is_clusterd_down(&status) => client.failure()(status),
+        Err(status) if !is_clusterd_down(&status) => Error::from(status),
         _ => Error::NoRing { reason },
     }
 }

@@ -8,7 +8,6 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
     time::{local, parse_duration, timestamp},
 };
@@ -40,15 +39,14 @@ struct Link {
     certificate_fingerprint: String,
 }
 
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let too_long = || Error::Parameters(vec!["lifetime: too long".into()]);
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let too_long = || Error::invalid("lifetime: too long");
     let role = if args.read_only { Role::Auditor } else { Role::Administrator };
     let request = CreateLoginLinkRequest {
         lifetime: Some(prost_types::Duration::try_from(args.lifetime).map_err(|_| too_long())?),
         role: role.into(),
     };
-    let answer = client.access().create_login_link(client.request(request)).await;
-    let answer = answer.map_err(client.failure())?.into_inner();
+    let answer = client.access().create_login_link(client.request(request)).await?.into_inner();
     let expires = timestamp(answer.expires.as_ref());
     if !out.is_json() {
         if let Some(expires) = expires {
@@ -67,6 +65,5 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         expires: expires.map(|time| time.to_string()),
         certificate_fingerprint: answer.certificate_fingerprint,
     };
-    out.answer(&link, || format!("{}\n", link.url))?;
-    Ok(Exit::Success)
+    out.answer(&link, || format!("{}\n", link.url))
 }

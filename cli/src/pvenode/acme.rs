@@ -103,7 +103,7 @@ async fn follow<T>(
     started: Result<Response<T>, Status>,
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
-    let (metadata, ..) = started.map_err(client.failure())?.into_parts();
+    let (metadata, ..) = started?.into_parts();
     let upid = metadata.get(ID_HEADER).and_then(|upid| upid.to_str().ok());
     super::task::follow(client, upid.ok_or(Error::Incomplete("the start of the task"))?.to_owned(), 0, out)
         .await

@@ -39,7 +39,7 @@ impl Start {
     pub(super) async fn run(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         let response =
             client.guests().start_all(StartAllRequest { vmids: self.vms, force: self.force }).await;
-        print(response, |line| line.message, client, out).await
+        print(response, |line| line.message, out).await
     }
 }
 
@@ -49,18 +49,17 @@ impl Stop {
         let timeout_ms =
             client.timeout().map_or(0, |time| time.as_millis().max(1).try_into().unwrap_or(u64::MAX));
         let request = StopAllRequest { vmids: self.vms, timeout_ms, force_stop: self.force_stop };
-        print(client.guests().stop_all(request).await, |line| line.message, client, out).await
+        print(client.guests().stop_all(request).await, |line| line.message, out).await
     }
 }
 
 async fn print<T>(
     response: Result<Response<Streaming<T>>, Status>,
     text: fn(T) -> String,
-    client: &Client,
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
-    let mut lines = response.map_err(client.failure())?.into_inner();
-    while let Some(message) = lines.message().await.map_err(client.failure())?.map(text) {
+    let mut lines = response?.into_inner();
+    while let Some(message) = lines.message().await?.map(text) {
         out.line(&json!({ "message": message }), || printable(&message).into_owned())?;
     }
     Ok(())

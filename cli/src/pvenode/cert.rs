@@ -63,9 +63,9 @@ impl Action {
             Self::Info => {
                 let response =
                     service.list_certificates(client.request(api::ListCertificatesRequest {})).await;
-                let all = response.map_err(client.failure())?.into_inner().certificates;
+                let all = response?.into_inner().certificates;
                 let documents: Vec<_> = all.iter().map(document).collect();
-                Ok(out.answer(&documents, || all.iter().map(text).collect::<Vec<_>>().join("\n"))?)
+                out.answer(&documents, || all.iter().map(text).collect::<Vec<_>>().join("\n"))
             }
             Self::Set { certificates, key, force, target } => {
                 let certificates = read(&certificates)?;
@@ -78,14 +78,14 @@ impl Action {
                     let request = client.request(api::SetCustomCertificateRequest { upload });
                     service.set_custom_certificate(request).await.map(|it| it.into_inner().certificate)
                 };
-                let stored = stored.map_err(client.failure())?.unwrap_or_default();
+                let stored = stored?.unwrap_or_default();
                 if stored.names.is_empty() {
                     remark(
                         "warning",
                         "the certificate has no subject alternative name, which browsers require",
                     );
                 }
-                Ok(out.answer(&document(&stored), || text(&stored))?)
+                out.answer(&document(&stored), || text(&stored))
             }
             Self::Delete { target, .. } => {
                 let existed = if target.floating {
@@ -95,11 +95,11 @@ impl Action {
                     let request = client.request(api::DeleteCustomCertificateRequest {});
                     service.delete_custom_certificate(request).await.map(|it| it.into_inner().existed)
                 };
-                let existed = existed.map_err(client.failure())?;
+                let existed = existed?;
                 if !existed {
                     remark("note", "there was no custom certificate");
                 }
-                Ok(out.answer(&json!({ "existed": existed }), String::new)?)
+                out.answer(&json!({ "existed": existed }), String::new)
             }
         }
     }
@@ -108,7 +108,7 @@ impl Action {
 fn read(path: &Path) -> Result<String, Error> {
     let mut content = Vec::new();
     match File::open(path).and_then(|file| file.take(READ_MAX).read_to_end(&mut content)) {
-        Ok(0) => Err(Error::Parameters(vec![format!("{} is empty: expected PEM", path.display())])),
+        Ok(0) => Err(Error::invalid(format!("{} is empty: expected PEM", path.display()))),
         Ok(_) => Ok(String::from_utf8_lossy(&content).into_owned()),
         Err(source) => Err(Error::ReadInput { path: path.into(), source }),
     }

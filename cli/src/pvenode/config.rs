@@ -91,7 +91,7 @@ pub(super) fn changes(
         given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
     for key in delete {
         if options.insert(key.clone(), String::new()).is_some_and(|value| !value.is_empty()) {
-            return Err(Error::Parameters(vec![format!("cannot set and delete '{key}' at the same time")]));
+            return Err(Error::invalid(format!("cannot set and delete '{key}' at the same time")));
         }
     }
     Ok(options)
@@ -103,21 +103,20 @@ impl Action {
         let property = match self {
             Self::Get { property } => property,
             Self::Set(set) => {
-                service.set_node_options(client.request(set.request()?)).await.map_err(client.failure())?;
-                return Ok(out.answer(&json!({}), String::new)?);
+                service.set_node_options(client.request(set.request()?)).await?;
+                return out.answer(&json!({}), String::new);
             }
         };
         if let Some(key) = property.as_ref().filter(|key| !NODE.knows(key)) {
-            return Err(Error::Parameters(vec![format!("--property: unknown option '{}'", printable(key))]));
+            return Err(Error::invalid(format!("--property: unknown option '{}'", printable(key))));
         }
-        let response = service.get_node_options(client.request(GetNodeOptionsRequest {})).await;
-        let response = response.map_err(client.failure())?.into_inner();
+        let response = service.get_node_options(client.request(GetNodeOptionsRequest {})).await?.into_inner();
         response.warnings.iter().for_each(|warning| remark("warning", warning));
         let mut options: BTreeMap<_, _> = response.options.into_iter().collect();
         options.retain(|key, _| property.as_ref().is_none_or(|only| only == key));
         let mut document = json!(options);
         document["digest"] = response.digest.into();
         let line = |(key, value): (&String, &String)| format!("{}: {}\n", printable(key), printable(value));
-        Ok(out.answer(&document, || options.iter().map(line).collect())?)
+        out.answer(&document, || options.iter().map(line).collect())
     }
 }

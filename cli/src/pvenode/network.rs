@@ -101,18 +101,15 @@ impl Action {
                 return show::pending(&network.diff, &network.digest, &network.problems, out);
             }
             Self::Revert => {
-                service(client)
-                    .revert_network(client.request(RevertNetworkRequest {}))
-                    .await
-                    .map_err(client.failure())?;
-                return Ok(out.answer(&json!({}), String::new)?);
+                service(client).revert_network(client.request(RevertNetworkRequest {})).await?;
+                return out.answer(&json!({}), String::new);
             }
             Self::Apply { options, digest } => {
                 return options.apply(client, Vec::new(), digest.unwrap_or_default(), out).await;
             }
             Self::Confirm => {
                 trial::confirm(client, &get(client).await?.trial.unwrap_or_default()).await?;
-                return Ok(out.answer(&json!({}), String::new)?);
+                return out.answer(&json!({}), String::new);
             }
             Self::Create { name, kind, settings, scope } => {
                 (EditAction::Create, name, kind, settings.with(Vec::new())?, scope)
@@ -136,10 +133,9 @@ fn service(client: &Client) -> NetworkServiceClient<DaemonChannel> {
 }
 
 async fn get(client: &Client) -> Result<GetHostNetworkResponse, Error> {
-    let response = service(client).get_host_network(client.request(GetHostNetworkRequest {})).await;
-    Ok(response.map_err(client.failure())?.into_inner())
+    Ok(service(client).get_host_network(client.request(GetHostNetworkRequest {})).await?.into_inner())
 }
 
 fn invalid(message: impl Into<String>) -> Error {
-    Error::Parameters(vec![message.into()])
+    Error::invalid(message)
 }

@@ -1,11 +1,9 @@
 //! `pvenode task`: lists, shows, follows and cancels tasks.
 
-use std::time::{Duration, Instant};
-
 use clap::{Subcommand, ValueEnum};
 use prost_types::Timestamp;
-use quorate_daemon::{client::DaemonChannel, status::error_named};
-use quorate_proto::task::v1::{self as api, TaskOutcome, TaskState, task_service_client::TaskServiceClient};
+use quorate_daemon::status::{code_name, error_named};
+use quorate_proto::task::v1::{self as api, TaskOutcome, TaskState};
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -13,14 +11,9 @@ use crate::{
     client::Client,
     error::Error,
     output::{self, Output, columns, printable},
+    task::{tasks, watch},
     time::{local, timestamp},
 };
-
-/// Largest response, in bytes.
-const RESPONSE_MAX: usize = 64 << 20;
-/// How long `--follow` keeps reconnecting after its stream broke.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
@@ -103,17 +96,13 @@ enum Ending {
     Error,
 }
 
-fn tasks(client: &Client) -> TaskServiceClient<DaemonChannel> {
-    TaskServiceClient::new(client.channel()).max_decoding_message_size(RESPONSE_MAX)
-}
-
 impl Action {
     pub(super) async fn run(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self {
             Self::List(list) => list.run(client, out).await?,
             Self::Status { upid } => {
                 let response = tasks(client).get_task(client.request(api::GetTaskRequest { upid })).await;
-                let task = response.map_err(client.failure())?.into_inner().task.unwrap_or_default();
+                let task = response?.into_inner().task.unwrap_or_default();
                 let document = status(&task);
                 out.answer(&document, || {
                     let line = |(key, value): (&String, &Value)| {
@@ -128,8 +117,7 @@ impl Action {
             Self::Log { upid, start, follow: true } => follow(client, upid, start, out).await?,
             Self::Log { upid, start, follow: false } => {
                 let request = client.request(api::ReadTaskLogRequest { upid, start, limit: 0 });
-                let lines =
-                    tasks(client).read_task_log(request).await.map_err(client.failure())?.into_inner().lines;
+                let lines = tasks(client).read_task_log(request).await?.into_inner().lines;
                 let document: Vec<Value> = lines.iter().map(log_line).collect();
                 out.answer(&document, || {
                     lines.iter().map(|line| format!("{}\n", printable(&line.text))).collect()
@@ -137,7 +125,7 @@ impl Action {
             }
             Self::Stop { upid } => {
                 let request = client.request(api::StopTaskRequest { upid: upid.clone() });
-                tasks(client).stop_task(request).await.map_err(client.failure())?;
+                tasks(client).stop_task(request).await?;
                 out.answer(&json!({ "upid": upid }), String::new)?;
             }
         }
@@ -223,7 +211,7 @@ impl List {
         while !request.outcomes.is_empty() && all.len() < wanted as usize {
             let response =
                 tasks(client).list_tasks(client.with_new_deadline().request(request.clone())).await;
-            let page = response.map_err(client.failure())?.into_inner();
+            let page = response?.into_inner();
             all.extend(page.tasks);
             missing.extend(page.unreachable_nodes.into_iter().map(|one| (one.node, one.message)));
             request.page_token = page.next_page_token;
@@ -255,54 +243,15 @@ impl List {
 pub(super) async fn follow(
     client: &Client,
     upid: String,
-    mut start: u32,
+    start: u32,
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
-    let mut broken_since: Option<Instant> = None;
-    loop {
-        let failure = match tasks(client)
-            .watch_task(api::WatchTaskRequest { upid: upid.clone(), start })
-            .await
-        {
-            Ok(response) => {
-                let mut stream = response.into_inner();
-                let failure = loop {
-                    let message = match stream.message().await {
-                        Ok(Some(message)) => message,
-                        Ok(None) => break tonic::Status::unavailable("the stream ended before the task"),
-                        Err(status) => break status,
-                    };
-                    broken_since = None;
-                    for line in &message.lines {
-                        start = line.number;
-                        out.line(&log_line(line), || printable(&line.text).into_owned())?;
-                    }
-                    let task = message.task.unwrap_or_default();
-                    match task.state() {
-                        TaskState::Succeeded => return Ok(()),
-                        TaskState::Failed if task.error_reason.is_empty() => {
-                            return Err(tonic::Status::new(task.error_code.into(), task.exit_status).into());
-                        }
-                        TaskState::Failed => {
-                            return Err(error_named(
-                                task.error_code.into(),
-                                &task.error_reason,
-                                task.exit_status,
-                            )
-                            .into());
-                        }
-                        _ => {}
-                    }
-                };
-                broken_since.get_or_insert_with(Instant::now);
-                failure
-            }
-            Err(status) => status,
-        };
-        let is_final = matches!(failure.code(), Code::NotFound | Code::InvalidArgument);
-        if is_final || broken_since.is_none_or(|since| since.elapsed() > RECONNECT_TIMEOUT) {
-            return Err(client.failure()(failure));
-        }
-        tokio::time::sleep(RECONNECT_INTERVAL).await;
+    let print = |line: &api::LogLine| out.line(&log_line(line), || printable(&line.text).into_owned());
+    let task = watch(client, api::WatchTaskRequest { upid, start }, false, print).await?;
+    if task.state() == TaskState::Succeeded {
+        return Ok(());
     }
+    let code = Code::from(task.error_code);
+    let reason = if task.error_reason.is_empty() { code_name(code) } else { &task.error_reason };
+    Err(error_named(code, reason, task.exit_status).into())
 }

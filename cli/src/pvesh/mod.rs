@@ -99,17 +99,13 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(error) => return usage::print(&error).into(),
     };
     let global = Global { root: cli.root.clone(), at: None, output: output::Format::Text, timeout: None };
-    let mut result = Ok(String::new());
-    let ran = client::block_on(&global, "pvesh", async |client| {
-        result = run(&cli, client, parameters).await;
-        Ok(Exit::Success)
-    });
+    let result = client::block_on(&global, "pvesh", async |client| Ok(run(&cli, client, parameters).await));
     let escape =
         if cli.output_format == Format::Text { output::printable_lines } else { output::printable_json };
-    match (ran, result) {
-        (Err(error), _) => fail(&error.report()),
-        (_, Err(error)) => fail(&error),
-        (_, Ok(text)) => match io::stdout().lock().write_all(escape(&text).as_bytes()) {
+    match result {
+        Err(error) => fail(&error.report()),
+        Ok(Err(error)) => fail(&error),
+        Ok(Ok(text)) => match io::stdout().lock().write_all(escape(&text).as_bytes()) {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => fail(&error),
             _ => Exit::Success.into(),
         },

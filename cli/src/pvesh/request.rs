@@ -3,23 +3,20 @@
 use std::{
     io::{self, Write as _},
     path::Path,
-    time::Duration,
 };
 
 use quorate_daemon::NodeConfig;
-use quorate_proto::task::v1::{
-    StopTaskRequest, TaskState, WatchTaskRequest, task_service_client::TaskServiceClient,
-};
+use quorate_proto::task::v1::{LogLine, StopTaskRequest, TaskState, WatchTaskRequest};
 use quorate_rest::{Backend, Error, Method, Result, Upload, call, routes_at};
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
-use tonic::{Code, Status};
 
 use super::arguments::Parameters;
-use crate::{client::Client, output::printable};
-
-/// Attempts to reopen a broken watch, one second apart.
-const RECONNECTS: u32 = 30;
+use crate::{
+    client::Client,
+    output::printable,
+    task::{tasks, watch},
+};
 
 /// The result of a call. If that is a task, it has succeeded.
 pub(super) async fn send(
@@ -39,7 +36,7 @@ pub(super) async fn send(
             signal(SignalKind::interrupt()).map_err(|error| Error::failed(error.to_string()))?;
         let cancel = async {
             interrupts.recv().await;
-            TaskServiceClient::new(client.channel()).stop_task(StopTaskRequest { upid: upid.into() }).await?;
+            tasks(client).stop_task(StopTaskRequest { upid: upid.into() }).await?;
             interrupts.recv().await;
             Err::<bool, _>(Error::failed("interrupted; the task is still being cancelled"))
         };
@@ -72,36 +69,15 @@ async fn open(parameters: &mut Parameters) -> Result<Upload> {
 
 /// Waits for the end of a task, and returns whether it succeeded.
 async fn follow(client: &Client, upid: &str, shows_log: bool) -> Result<bool> {
-    let (mut start, mut failures) = (0, 0);
-    loop {
-        let watch = async {
-            let request = WatchTaskRequest { upid: upid.into(), start };
-            let mut updates =
-                TaskServiceClient::new(client.channel()).watch_task(request).await?.into_inner();
-            while let Some(update) = updates.message().await? {
-                failures = 0;
-                for line in &update.lines {
-                    start = line.number;
-                    if shows_log {
-                        // A closed pipe must not abandon the task.
-                        let _ = writeln!(io::stdout().lock(), "{}", printable(&line.text));
-                    }
-                }
-                if let Some(task) = update.task.filter(|task| task.state() != TaskState::Running) {
-                    return Ok(task.state() == TaskState::Succeeded);
-                }
-            }
-            Err::<bool, _>(Status::unavailable("the watch ended before the task"))
-        };
-        match watch.await {
-            Ok(has_succeeded) => return Ok(has_succeeded),
-            Err(status) if status.code() == Code::NotFound || failures == RECONNECTS => {
-                return Err(
-                    Error::from(status).headline("lost contact with the task; check 'pvenode task list'")
-                );
-            }
-            Err(_) => failures += 1,
+    let print = |line: &LogLine| {
+        if shows_log {
+            // A closed pipe must not abandon the task.
+            let _ = writeln!(io::stdout().lock(), "{}", printable(&line.text));
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
+        Ok::<_, Error>(())
+    };
+    let task = watch(client, WatchTaskRequest { upid: upid.into(), start: 0 }, true, print).await;
+    let task =
+        task.map_err(|error| error.headline("lost contact with the task; check 'pvenode task list'"))?;
+    Ok(task.state() == TaskState::Succeeded)
 }

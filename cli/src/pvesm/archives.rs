@@ -7,10 +7,9 @@ use quorate_proto::guest::v1::{
 use serde_json::{Value, json};
 
 use crate::{
-    archive::archive,
+    archive::absolute,
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns},
 };
 
@@ -68,7 +67,7 @@ fn service(client: &Client) -> ArchiveServiceClient<quorate_daemon::client::Daem
     ArchiveServiceClient::new(client.channel()).max_decoding_message_size(super::RESPONSE_MAX)
 }
 
-pub(super) async fn prune(args: PruneArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn prune(args: PruneArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let counts = [
         args.keep_last,
         args.keep_hourly,
@@ -101,7 +100,7 @@ pub(super) async fn prune(args: PruneArgs, client: &Client, out: &mut Output<'_>
     };
     let mut rows = vec![["Backup", "Backup-ID", "Prune-Mark"].map(str::to_owned).to_vec()];
     let mut document: Vec<Value> = Vec::new();
-    for one in archives.map_err(client.failure())? {
+    for one in archives? {
         let kind = if one.r#type() == GuestType::Container { "lxc" } else { "qemu" };
         let mark = match one.mark() {
             PruneMark::Keep => "keep",
@@ -112,18 +111,15 @@ pub(super) async fn prune(args: PruneArgs, client: &Client, out: &mut Output<'_>
         document.push(json!({ "volume_id": one.volume_id, "type": kind, "vmid": one.vmid, "mark": mark }));
         rows.push(vec![one.volume_id, format!("{kind}/{}", one.vmid), mark.to_owned()]);
     }
-    out.answer(&document, || columns(&rows))?;
-    Ok(Exit::Success)
+    out.answer(&document, || columns(&rows))
 }
 
 pub(super) async fn extract_config(
     args: ExtractConfigArgs,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    let request = client.storage_request(api::GetArchiveConfigRequest { archive: archive(&args.volume)? });
-    let response = service(client).get_archive_config(request).await;
-    let text = response.map_err(client.failure())?.into_inner().text;
-    out.answer(&json!({ "config": text }), || text)?;
-    Ok(Exit::Success)
+) -> Result<(), Error> {
+    let request = client.storage_request(api::GetArchiveConfigRequest { archive: absolute(&args.volume)? });
+    let text = service(client).get_archive_config(request).await?.into_inner().text;
+    out.answer(&json!({ "config": text }), || text)
 }

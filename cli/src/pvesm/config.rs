@@ -137,7 +137,7 @@ impl Settings {
                     keyring.map_err(|source| Error::ReadInput { path: value.as_str().into(), source })?;
             } else if key == PASSWORD && value.is_empty() {
                 *value = rpassword::prompt_password("Password: ").map_err(|error| {
-                    Error::Parameters(vec![format!("--password requires a value or a terminal: {error}")])
+                    Error::invalid(format!("--password requires a value or a terminal: {error}"))
                 })?;
             }
         }
@@ -155,7 +155,7 @@ fn warn(warnings: &[String]) {
 
 pub(super) async fn show(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let response = service(client).get_storage_config(client.request(GetStorageConfigRequest {})).await;
-    let response = response.map_err(client.failure())?.into_inner();
+    let response = response?.into_inner();
     let storages = response.storages.into_iter().map(|storage| Definition {
         name: storage.name,
         r#type: storage.r#type,
@@ -169,26 +169,26 @@ pub(super) async fn show(client: &Client, out: &mut Output<'_>) -> Result<(), Er
             .map(|(key, value)| format!("\t{} {}\n", printable(key), printable(value)));
         format!("{}: {}\n{}", printable(&storage.r#type), storage.name, lines.collect::<String>())
     };
-    Ok(out.answer(&definitions, || definitions.storages.iter().map(section).collect::<Vec<_>>().join("\n"))?)
+    out.answer(&definitions, || definitions.storages.iter().map(section).collect::<Vec<_>>().join("\n"))
 }
 
 pub(super) async fn add(args: AddArgs, client: &Client) -> Result<(), Error> {
     let storage =
         StorageDefinition { name: args.storage, r#type: args.kind, entries: args.settings.resolve()? };
     let request = client.storage_request(AddStorageRequest { storage: Some(storage) });
-    warn(&service(client).add_storage(request).await.map_err(client.failure())?.into_inner().warnings);
+    warn(&service(client).add_storage(request).await?.into_inner().warnings);
     Ok(())
 }
 
 pub(super) async fn set(args: SetArgs, client: &Client) -> Result<(), Error> {
     let SetArgs { storage: name, delete, digest, settings } = args;
     let request = client.request(UpdateStorageRequest { name, entries: settings.resolve()?, delete, digest });
-    warn(&service(client).update_storage(request).await.map_err(client.failure())?.into_inner().warnings);
+    warn(&service(client).update_storage(request).await?.into_inner().warnings);
     Ok(())
 }
 
 pub(super) async fn remove(args: RemoveArgs, client: &Client) -> Result<(), Error> {
     let request = client.request(RemoveStorageRequest { name: args.storage });
-    warn(&service(client).remove_storage(request).await.map_err(client.failure())?.into_inner().warnings);
+    warn(&service(client).remove_storage(request).await?.into_inner().warnings);
     Ok(())
 }

@@ -123,10 +123,9 @@ pub(super) async fn list(args: ListArgs, client: &Client, out: &mut Output<'_>) 
         vmid: args.vmid.unwrap_or(0),
         ..Default::default()
     };
-    let response = service(client).list_content(client.storage_request(request)).await;
-    let contents = response.map_err(client.failure())?.into_inner().contents;
+    let contents = service(client).list_content(client.storage_request(request)).await?.into_inner().contents;
     let contents: Vec<Content> = contents.into_iter().map(Content::from).collect();
-    Ok(out.answer(&contents, || table(&contents))?)
+    out.answer(&contents, || table(&contents))
 }
 
 /// The columns of Proxmox VE, which scripts parse.
@@ -165,10 +164,10 @@ pub(super) async fn alloc(args: AllocArgs, client: &Client, out: &mut Output<'_>
     };
     let request = deadline(request, client.timeout_or(OVERWRITE_TIMEOUT));
     let response = StorageServiceClient::new(client.channel()).allocate_volume(request).await;
-    let volume = response.map_err(client.failure())?.into_inner().volume.unwrap_or_default();
+    let volume = response?.into_inner().volume.unwrap_or_default();
     let created =
         Created { volume_id: volume.volume_id, size_bytes: volume.virtual_bytes, path: volume.path };
-    Ok(out.answer(&created, || format!("successfully created '{}'\n", created.volume_id))?)
+    out.answer(&created, || format!("successfully created '{}'\n", created.volume_id))
 }
 
 pub(super) async fn free(args: FreeArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
@@ -177,7 +176,7 @@ pub(super) async fn free(args: FreeArgs, client: &Client, out: &mut Output<'_>) 
         (Some(storage), None) => format!("{storage}:{}", args.volume),
         (Some(storage), Some(named)) if storage != named => {
             let problem = format!("storage: '{}' is not on '{storage}'; omit --storage", args.volume);
-            return Err(Error::Parameters(vec![printable(&problem).into_owned()]));
+            return Err(Error::invalid(printable(&problem).into_owned()));
         }
         _ => args.volume,
     };
@@ -193,15 +192,15 @@ pub(crate) async fn delete(
 ) -> Result<(), Error> {
     let request = DeleteContentRequest { volume_id: volume.to_owned(), force };
     let request = deadline(request, client.timeout_or(OVERWRITE_TIMEOUT));
-    service(client).delete_content(request).await.map_err(client.failure())?;
-    Ok(out.answer(&serde_json::json!({ "volume_id": volume }), || format!("Removed volume '{volume}'\n"))?)
+    service(client).delete_content(request).await?;
+    out.answer(&serde_json::json!({ "volume_id": volume }), || format!("Removed volume '{volume}'\n"))
 }
 
 pub(super) async fn path(args: PathArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.storage_request(GetContentRequest { volume_id: args.volume });
-    let response = service(client).get_content(request).await.map_err(client.failure())?;
+    let response = service(client).get_content(request).await?;
     let content = Content::from(response.into_inner().content.unwrap_or_default());
-    Ok(out.answer(&content, || format!("{}\n", content.path))?)
+    out.answer(&content, || format!("{}\n", content.path))
 }
 
 #[cfg(test)]

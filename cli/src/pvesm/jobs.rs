@@ -112,19 +112,18 @@ impl From<api::BackupJob> for Job {
 pub(super) async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut service =
         BackupJobServiceClient::new(client.channel()).max_decoding_message_size(super::RESPONSE_MAX);
-    let response = service.list_backup_jobs(client.request(ListBackupJobsRequest {})).await;
-    let response = response.map_err(client.failure())?.into_inner();
+    let response = service.list_backup_jobs(client.request(ListBackupJobsRequest {})).await?.into_inner();
     let report = Report {
         jobs: response.jobs.into_iter().map(Job::from).collect(),
         not_backed_up: response.not_backed_up,
     };
-    Ok(out.answer(&report, || {
+    out.answer(&report, || {
         let mut parts: Vec<String> = report.jobs.iter().map(describe).collect();
         if !report.not_backed_up.is_empty() {
             parts.push(format!("Guests without a backup job: {}\n", join(&report.not_backed_up)));
         }
         if parts.is_empty() { "No backup jobs.\n".to_owned() } else { parts.join("\n") }
-    })?)
+    })
 }
 
 fn describe(job: &Job) -> String {

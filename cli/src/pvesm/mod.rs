@@ -17,27 +17,13 @@ mod progress;
 mod status;
 mod transfer;
 
-use std::{ffi::OsString, process::ExitCode};
-
 use clap::{Parser, Subcommand};
 
 pub(crate) use self::{content::delete, transfer::download_image};
-use crate::{
-    client::Client,
-    error::Error,
-    exit::Exit,
-    global::Global,
-    output::Output,
-    program::{self, Program},
-};
+use crate::{client::Client, error::Error, global::Global, output::Output, program::Program};
 
 /// The largest listing, in bytes.
 pub(crate) const RESPONSE_MAX: usize = 64 << 20;
-
-/// Runs `pvesm` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
 
 /// Manage storages and their content.
 ///
@@ -103,7 +89,7 @@ impl Program for Cli {
         )
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
             Command::Status(args) => status::status(&args, client, out).await,
             Command::Config(_) => config::show(client, out).await,
@@ -120,12 +106,14 @@ impl Program for Cli {
             Command::PruneBackups(args) => return archives::prune(args, client, out).await,
             Command::Extractconfig(args) => return archives::extract_config(args, client, out).await,
         }?;
-        Ok(Exit::Success)
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+
     use clap::CommandFactory as _;
 
     use super::*;
@@ -145,7 +133,7 @@ mod tests {
             "pvesm upload local - --filename a.iso --checksum 00 --checksum-algorithm md5",
             "pvesm download local http://host/a.img.xz --filename a.img --content import --compression xz --verify-certificates 0",
         ] {
-            let arguments = program::normalised::<Cli>(line.split(' ').map(OsString::from)).unwrap();
+            let arguments = crate::program::normalised::<Cli>(line.split(' ').map(OsString::from)).unwrap();
             Cli::try_parse_from(arguments).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
     }

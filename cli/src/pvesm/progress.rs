@@ -1,9 +1,6 @@
 //! The progress of an upload or a download: a bar on a terminal, and otherwise a line every few seconds.
 
-use std::{
-    io,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use serde_json::json;
@@ -30,7 +27,12 @@ impl Progress {
     }
 
     /// `total` is 0 if it is unknown.
-    pub(super) fn update(&mut self, done: u64, total: u64, out: &mut Output<'_>) -> io::Result<()> {
+    pub(super) fn update(
+        &mut self,
+        done: u64,
+        total: u64,
+        out: &mut Output<'_>,
+    ) -> Result<(), crate::error::Error> {
         if !self.bar.is_hidden() {
             if total > 0 && self.bar.length() != Some(total) {
                 self.bar.set_style(style(WITH_TOTAL));

@@ -64,7 +64,7 @@ async fn query(all_nodes: bool, client: &Client) -> Result<Report, Error> {
     let request = client.request(GetStorageStatusRequest { all_nodes });
     let mut service =
         StorageConfigServiceClient::new(client.channel()).max_decoding_message_size(super::RESPONSE_MAX);
-    Ok(Report::of(service.get_storage_status(request).await.map_err(client.failure())?.into_inner().nodes))
+    Ok(Report::of(service.get_storage_status(request).await?.into_inner().nodes))
 }
 
 pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
@@ -77,10 +77,10 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
     if let Some(name) = &args.storage {
         report.storages.retain(|row| row.name == *name);
         if report.storages.is_empty() {
-            return Err(Error::Parameters(vec![format!(
+            return Err(Error::invalid(format!(
                 "storage: '{}' does not exist in storage.cfg",
                 printable(name)
-            )]));
+            )));
         }
     }
     if let Some(target) = &args.target {
@@ -89,7 +89,7 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
         if there.is_empty() {
             let problem =
                 format!("target: node '{}' is unknown or offline; see 'pvecm nodes'", printable(target));
-            return Err(Error::Parameters(vec![problem]));
+            return Err(Error::invalid(problem));
         }
         there.retain(|row| row.shared && row.status != "disabled");
         report.storages.retain(|row| row.node == *target || there.iter().any(|other| other.name == row.name));
@@ -109,7 +109,7 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
             remark("warning", &format!("node {node} is not shown: {problem}"));
         }
     }
-    Ok(out.answer(&report, || table(&report.storages, args.all))?)
+    out.answer(&report, || table(&report.storages, args.all))
 }
 
 impl Report {

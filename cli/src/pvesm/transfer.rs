@@ -101,7 +101,7 @@ struct Stored<'a> {
 impl Destination {
     /// `source_name` is the last component of the source's path.
     fn into_file(self, storage: String, source_name: &str) -> Result<NewFile, Error> {
-        let missing = |problem: &str| Error::Parameters(vec![problem.to_owned()]);
+        let missing = |problem: &str| Error::invalid(problem);
         let filename = self.filename.unwrap_or_else(|| source_name.to_owned());
         if filename.is_empty() {
             return Err(missing("filename: the source has no name, so --filename is required"));
@@ -154,7 +154,7 @@ pub(super) async fn upload(args: UploadArgs, client: &Client, out: &mut Output<'
     if let Ok(error) = failed.try_recv() {
         return Err(unreadable(error));
     }
-    let response = response.map_err(client.failure())?.into_inner();
+    let response = response?.into_inner();
     report(response.content.unwrap_or_default(), &algorithm, &response.checksum, out)
 }
 
@@ -209,10 +209,9 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, out: &mut Outp
         compression,
         insecure: args.verify_certificates == "0",
     };
-    let mut responses =
-        service(client).download_content(request).await.map_err(client.failure())?.into_inner();
+    let mut responses = service(client).download_content(request).await?.into_inner();
     let mut progress = Progress::new(out);
-    while let Some(response) = responses.message().await.map_err(client.failure())? {
+    while let Some(response) = responses.message().await? {
         if let Some(content) = response.content {
             drop(progress);
             return report(content, &algorithm, &response.checksum, out);
@@ -229,9 +228,8 @@ pub(crate) async fn download_image(
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
     let responses = CatalogServiceClient::new(client.channel()).download_image(request).await;
-    let (mut responses, mut progress) =
-        (responses.map_err(client.failure())?.into_inner(), Progress::new(out));
-    while let Some(response) = responses.message().await.map_err(client.failure())? {
+    let (mut responses, mut progress) = (responses?.into_inner(), Progress::new(out));
+    while let Some(response) = responses.message().await? {
         let download = response.download.unwrap_or_default();
         let Some(content) = download.content else {
             // Only a build reports before it has data.
@@ -252,7 +250,7 @@ pub(crate) async fn download_image(
             false if download.checksum.is_empty() => "built from packages with signed checksums".to_owned(),
             false => format!("the download has the published {checksum_algorithm} checksum"),
         };
-        return Ok(out.line(&stored, || format!("{event} '{}': {remark}", stored.content.volume_id))?);
+        return out.line(&stored, || format!("{event} '{}': {remark}", stored.content.volume_id));
     }
     Err(Error::Incomplete("the download"))
 }
@@ -266,7 +264,7 @@ fn name_in<'a>(url: &'a str, compression: &str) -> &'a str {
 
 fn report(content: api::Content, algorithm: &str, checksum: &str, out: &mut Output<'_>) -> Result<(), Error> {
     let stored = Stored { event: "stored", content: content.into(), checksum_algorithm: algorithm, checksum };
-    Ok(out.line(&stored, || format!("stored '{}', {algorithm} {checksum}", stored.content.volume_id))?)
+    out.line(&stored, || format!("stored '{}', {algorithm} {checksum}", stored.content.volume_id))
 }
 
 #[cfg(test)]

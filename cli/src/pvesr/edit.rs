@@ -125,7 +125,7 @@ impl TryFrom<UpdateArgs> for SetReplicationJobRequest {
         if let Some(both) = entries.iter().find(|entry| args.delete.contains(&entry.key)) {
             let complaint =
                 format!("delete: cannot set and delete '{}' at the same time", printable(&both.key));
-            return Err(Error::Parameters(vec![complaint]));
+            return Err(Error::invalid(complaint));
         }
         entries.extend(args.delete.iter().map(|key| entry(key, "")));
         Ok(Self { digest: args.digest, discard_replica: args.discard_replica, ..request(args.id, entries) })
@@ -143,8 +143,7 @@ pub(super) async fn set(
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
     let vmid = request.vmid;
-    let response = service(client).set_replication_job(client.storage_request(request)).await;
-    let response = response.map_err(client.failure())?.into_inner();
+    let response = service(client).set_replication_job(client.storage_request(request)).await?.into_inner();
     response.warnings.iter().for_each(|warning| remark("warning", warning));
     if response.restart_needed {
         remark(
@@ -154,16 +153,15 @@ pub(super) async fn set(
     }
     let document =
         json!({"id": response.id, "warnings": response.warnings, "restart_needed": response.restart_needed});
-    Ok(out.answer(&document, String::new)?)
+    out.answer(&document, String::new)
 }
 
 pub(super) async fn delete(args: &DeleteArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let DeleteArgs { id, keep, force } = *args;
     let request = DeleteReplicationJobRequest { vmid: id.vmid.get(), number: id.number, keep, force };
-    let response = service(client).delete_replication_job(client.request(request)).await;
-    let pending = response.map_err(client.failure())?.into_inner().pending;
+    let pending = service(client).delete_replication_job(client.request(request)).await?.into_inner().pending;
     if pending && !out.is_json() {
         remark("note", &format!("job {id} stays listed until the guest's node has cleaned up"));
     }
-    Ok(out.answer(&json!({"pending": pending}), String::new)?)
+    out.answer(&json!({"pending": pending}), String::new)
 }

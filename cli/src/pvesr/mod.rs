@@ -4,26 +4,12 @@ mod edit;
 mod replica;
 mod show;
 
-use std::{ffi::OsString, process::ExitCode};
-
 use clap::{Parser, Subcommand};
 use quorate_daemon::client::DaemonChannel;
 use quorate_formats::replication::JobId;
 use quorate_proto::guest::v1::replication_job_service_client::ReplicationJobServiceClient;
 
-use crate::{
-    client::Client,
-    error::Error,
-    exit::Exit,
-    global::Global,
-    output::Output,
-    program::{self, Program},
-};
-
-/// Runs `pvesr` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
+use crate::{client::Client, error::Error, global::Global, output::Output, program::Program};
 
 /// Replicate the local disks of guests to another node, so that HA can restart them there.
 ///
@@ -95,7 +81,7 @@ impl Program for Cli {
         !matches!(self.command, Command::List | Command::Status(_) | Command::Read(_) | Command::Log(_))
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
             Command::List => show::list(client, out).await,
             Command::Status(args) => show::status(&args, client, out).await,
@@ -110,12 +96,14 @@ impl Program for Cli {
             Command::Verify(job) => replica::verify(job.id, client, out).await,
             Command::Promote(args) => replica::promote(args, client, out).await,
         }?;
-        Ok(Exit::Success)
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+
     use clap::CommandFactory as _;
     use quorate_proto::guest::v1::SetReplicationJobRequest;
 
@@ -123,7 +111,7 @@ mod tests {
 
     /// The settings that a command line sends.
     fn entries(line: &str) -> Result<String, String> {
-        let words = program::normalised::<Cli>(line.split(' ').map(OsString::from));
+        let words = crate::program::normalised::<Cli>(line.split(' ').map(OsString::from));
         let cli = words.and_then(Cli::try_parse_from).map_err(|error| error.to_string())?;
         let request: SetReplicationJobRequest = match cli.command {
             Command::CreateLocalJob(args) => args.into(),

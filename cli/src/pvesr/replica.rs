@@ -57,25 +57,24 @@ pub(super) async fn run(args: &RunArgs, client: &Client, out: &mut Output<'_>) -
     let message =
         RunReplicationJobRequest { vmid: args.id.vmid.get(), number: args.id.number, wait: args.wait };
     let request = if args.wait { unbounded(client, message) } else { client.request(message) };
-    service(client).run_replication_job(request).await.map_err(client.failure())?;
-    Ok(out.answer(&json!({}), String::new)?)
+    service(client).run_replication_job(request).await?;
+    out.answer(&json!({}), String::new)
 }
 
 pub(super) async fn log(id: JobId, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(GetReplicationLogRequest { vmid: id.vmid.get(), number: id.number });
-    let lines =
-        service(client).get_replication_log(request).await.map_err(client.failure())?.into_inner().lines;
-    Ok(out.answer(&lines, || lines.iter().flat_map(|line| [line.as_str(), "\n"]).collect())?)
+    let lines = service(client).get_replication_log(request).await?.into_inner().lines;
+    out.answer(&lines, || lines.iter().flat_map(|line| [line.as_str(), "\n"]).collect())
 }
 
 pub(super) async fn verify(id: JobId, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = unbounded(client, VerifyReplicaRequest { vmid: id.vmid.get(), number: id.number });
-    let mut responses = service(client).verify_replica(request).await.map_err(client.failure())?.into_inner();
+    let mut responses = service(client).verify_replica(request).await?.into_inner();
     let mut shown = 0;
-    while let Some(response) = responses.message().await.map_err(client.failure())? {
+    while let Some(response) = responses.message().await? {
         let Some(event) = response.event else {
             let document = json!({"event": "ended", "compared_bytes": response.compared_bytes});
-            return Ok(out.line(&document, || format!("the replica of job {id} is intact"))?);
+            return out.line(&document, || format!("the replica of job {id} is intact"));
         };
         match event.event {
             Some(Event::Message(message)) => {
@@ -100,18 +99,17 @@ pub(super) async fn promote(args: PromoteArgs, client: &Client, out: &mut Output
     let PromoteArgs { id, node_is_off, accept_data_loss } = args;
     let request =
         PromoteReplicaRequest { vmid: id.vmid.get(), number: id.number, accept_data_loss, node_is_off };
-    let response = service(client).promote_replica(client.storage_request(request)).await;
-    let response = response.map_err(client.failure())?.into_inner();
+    let response = service(client).promote_replica(client.storage_request(request)).await?.into_inner();
     response.warnings.iter().for_each(|warning| remark("warning", warning));
     let data_time = time::timestamp(response.data_time.as_ref());
     let document = json!({
         "node": response.node, "data_time": data_time.map(|time| time.to_string()), "warnings": response.warnings,
     });
-    Ok(out.answer(&document, || {
+    out.answer(&document, || {
         let loss = match data_time {
             Some(time) => format!("writes after {} may be lost", time::local(time)),
             None => "no acknowledged write is lost".to_owned(),
         };
         format!("guest {} is now on node {}; {loss}\n", id.vmid, response.node)
-    })?)
+    })
 }

@@ -33,7 +33,7 @@ pub(super) struct StatusArgs {
 
 async fn jobs(client: &Client, vmid: u32, local_only: bool) -> Result<ListReplicationJobsResponse, Error> {
     let request = client.request(ListReplicationJobsRequest { vmid, local_only });
-    Ok(service(client).list_replication_jobs(request).await.map_err(client.failure())?.into_inner())
+    Ok(service(client).list_replication_jobs(request).await?.into_inner())
 }
 
 pub(super) async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
@@ -58,11 +58,11 @@ pub(super) async fn read(id: JobId, client: &Client, out: &mut Output<'_>) -> Re
     let ListReplicationJobsResponse { jobs, digest } = jobs(client, id.vmid.get(), false).await?;
     let Some(job) = jobs.iter().find(|job| job.number == id.number) else {
         let message = format!("replication job {id}: there is no such job; 'pvesr list' shows the jobs");
-        return Err(client.failure()(status::plain(Code::NotFound, Reason::ReplicationJobUnknown, message)));
+        return Err(Error::from(status::plain(Code::NotFound, Reason::ReplicationJobUnknown, message)));
     };
     let mut settings = quorate_rest::replication_job(job);
     settings["digest"] = digest.into();
-    Ok(out.answer(&settings, || format!("{settings:#}\n"))?)
+    out.answer(&settings, || format!("{settings:#}\n"))
 }
 
 /// `REPLICATION_STATE_CURRENT` as `current`.

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, builder::BoolishValueParser};
 use quorate_proto::access::v1 as api;
 use serde_json::json;
 
-use super::{items, permissions, reply, table};
+use super::{items, permissions, table};
 use crate::{
     client::Client,
     error::Error,
@@ -50,7 +50,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
         Command::Delete(entries) => (entries, true),
         Command::List => {
             let response = permissions(client).list_acl(client.request(api::ListAclRequest::default())).await;
-            let rows = reply(client, response)?.entries.into_iter().map(|entry| {
+            let rows = response?.into_inner().entries.into_iter().map(|entry| {
                 json!({ "path": entry.path, "type": entry.r#type, "ugid": entry.subject, "roleid": entry.role, "propagate": u8::from(entry.propagate) })
             });
             return table::print(out, "path type ugid roleid propagate", rows.collect());
@@ -67,7 +67,8 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
         propagate: entries.propagate,
         delete,
     };
-    reply(client, permissions(client).update_acl(client.request(request)).await).map(drop)
+    permissions(client).update_acl(client.request(request)).await?;
+    Ok(())
 }
 
 /// Prints each path with its privileges.
@@ -79,7 +80,7 @@ pub(super) async fn effective(
 ) -> Result<(), Error> {
     let request =
         api::GetPermissionsRequest { subject, path: path.unwrap_or_default(), ..Default::default() };
-    let paths = reply(client, permissions(client).get_permissions(client.request(request)).await)?.paths;
+    let paths = permissions(client).get_permissions(client.request(request)).await?.into_inner().paths;
     let mut all = BTreeMap::<String, BTreeMap<String, u8>>::new();
     for one in paths {
         all.insert(
@@ -95,5 +96,5 @@ pub(super) async fn effective(
                 .map(|(name, flag)| vec![printable(path).into_owned(), name.clone(), flag.to_string()]),
         );
     }
-    Ok(out.answer(&all, || columns(&rows))?)
+    out.answer(&all, || columns(&rows))
 }

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use quorate_proto::access::v1 as api;
 use serde_json::json;
 
-use super::{reply, table, users};
+use super::{table, users};
 use crate::{client::Client, error::Error, output::Output};
 
 #[derive(Debug, Subcommand)]
@@ -38,22 +38,22 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
     match command {
         Command::List => {
             let response = users(client).list_groups(client.request(api::ListGroupsRequest::default())).await;
-            let groups = reply(client, response)?.groups.into_iter();
+            let groups = response?.into_inner().groups.into_iter();
             let rows = groups.map(|group| json!({ "groupid": group.id, "users": group.members.join(","), "comment": group.comment }));
             table::print(out, "groupid users comment", rows.collect())
         }
         Command::Add(Settings { groupid: id, comment }) => {
             let request = api::CreateGroupRequest { id, comment: comment.unwrap_or_default() };
-            reply(client, users(client).create_group(client.request(request)).await).map(drop)
+            users(client).create_group(client.request(request)).await?;
+            Ok(())
         }
-        Command::Modify(Settings { groupid: id, comment }) => reply(
-            client,
-            users(client).update_group(client.request(api::UpdateGroupRequest { id, comment })).await,
-        )
-        .map(drop),
+        Command::Modify(Settings { groupid: id, comment }) => {
+            users(client).update_group(client.request(api::UpdateGroupRequest { id, comment })).await?;
+            Ok(())
+        }
         Command::Delete(Id { groupid: id }) => {
-            reply(client, users(client).delete_group(client.request(api::DeleteGroupRequest { id })).await)
-                .map(drop)
+            users(client).delete_group(client.request(api::DeleteGroupRequest { id })).await?;
+            Ok(())
         }
     }
 }

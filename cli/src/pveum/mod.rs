@@ -18,32 +18,17 @@ mod tfa;
 mod token;
 mod user;
 
-use std::{ffi::OsString, process::ExitCode};
-
 use clap::{Parser, Subcommand};
 use quorate_daemon::client::DaemonChannel;
 use quorate_formats::syntax::text;
 use quorate_proto::access::v1::{
     permission_service_client::PermissionServiceClient, user_service_client::UserServiceClient,
 };
-use tonic::{Response, Status};
 
-use crate::{
-    client::Client,
-    error::Error,
-    exit::Exit,
-    global::Global,
-    output::Output,
-    program::{self, Program},
-};
+use crate::{client::Client, error::Error, global::Global, output::Output, program::Program};
 
 /// Largest response, in bytes.
 const RESPONSE_MAX: usize = 64 << 20;
-
-/// Runs `pveum` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
 
 /// Manage users, API tokens, groups, roles, pools and permissions.
 ///
@@ -166,7 +151,7 @@ impl Program for Cli {
         )
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         let mut command = self.command;
         loop {
             match command {
@@ -182,7 +167,7 @@ impl Program for Cli {
                 Command::Pool(command) => pool::run(command, client, out).await?,
                 Command::Realm(command) => realm::run(command, client, out).await?,
             }
-            return Ok(Exit::Success);
+            return Ok(());
         }
     }
 }
@@ -193,10 +178,6 @@ fn users(client: &Client) -> UserServiceClient<DaemonChannel> {
 
 fn permissions(client: &Client) -> PermissionServiceClient<DaemonChannel> {
     PermissionServiceClient::new(client.channel()).max_decoding_message_size(RESPONSE_MAX)
-}
-
-fn reply<T>(client: &Client, response: Result<Response<T>, Status>) -> Result<T, Error> {
-    response.map(Response::into_inner).map_err(client.failure())
 }
 
 /// The items of a repeatable option whose values are lists.
@@ -210,6 +191,8 @@ fn expiry(seconds: Option<u32>) -> Option<prost_types::Timestamp> {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+
     use clap::CommandFactory as _;
 
     use super::*;
@@ -230,7 +213,7 @@ mod tests {
             "pveum pool modify p --vms 100,101 --allow-move 1",
             "pveum user mod a@pve -group g -append 1",
         ] {
-            let arguments = program::normalised::<Cli>(line.split(' ').map(OsString::from)).unwrap();
+            let arguments = crate::program::normalised::<Cli>(line.split(' ').map(OsString::from)).unwrap();
             Cli::try_parse_from(arguments).unwrap();
         }
     }

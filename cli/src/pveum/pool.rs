@@ -5,7 +5,7 @@ use quorate_proto::access::v1 as api;
 use quorate_types::Vmid;
 use serde_json::json;
 
-use super::{items, permissions, reply, table};
+use super::{items, permissions, table};
 use crate::{client::Client, error::Error, output::Output};
 
 #[derive(Debug, Subcommand)]
@@ -56,24 +56,27 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
     match command {
         Command::List { poolid } => {
             let request = api::ListPoolsRequest { id: poolid.unwrap_or_default(), ..Default::default() };
-            let pools = reply(client, service.list_pools(client.request(request)).await)?.pools.into_iter();
+            let pools = service.list_pools(client.request(request)).await?.into_inner().pools.into_iter();
             let rows = pools.map(|pool| json!({ "poolid": pool.id, "vms": pool.guests, "storage": pool.storages, "comment": pool.comment }));
             table::print(out, "poolid vms storage comment", rows.collect())
         }
         Command::Add { poolid: id, comment } => {
             let request = api::CreatePoolRequest { id, comment: comment.unwrap_or_default() };
-            reply(client, service.create_pool(client.request(request)).await).map(drop)
+            service.create_pool(client.request(request)).await?;
+            Ok(())
         }
         Command::Modify { poolid: id, comment, vms, storage, delete, allow_move } => {
             let guests: Result<Vec<u32>, _> =
                 items(&vms).iter().map(|vmid| vmid.parse::<Vmid>().map(Vmid::get)).collect();
-            let guests = guests.map_err(|error| Error::Parameters(vec![format!("vms: {error}")]))?;
+            let guests = guests.map_err(|error| Error::invalid(format!("vms: {error}")))?;
             let request =
                 api::UpdatePoolRequest { id, comment, guests, storages: items(&storage), delete, allow_move };
-            reply(client, service.update_pool(client.request(request)).await).map(drop)
+            service.update_pool(client.request(request)).await?;
+            Ok(())
         }
         Command::Delete { poolid: id } => {
-            reply(client, service.delete_pool(client.request(api::DeletePoolRequest { id })).await).map(drop)
+            service.delete_pool(client.request(api::DeletePoolRequest { id })).await?;
+            Ok(())
         }
     }
 }

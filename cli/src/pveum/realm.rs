@@ -10,7 +10,7 @@ use quorate_proto::access::v1::{
 };
 use serde_json::json;
 
-use super::{RESPONSE_MAX, items, reply, table};
+use super::{RESPONSE_MAX, items, table};
 use crate::{
     client::Client,
     error::Error,
@@ -153,26 +153,29 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             table::print(
                 out,
                 "realm type comment",
-                reply(client, response)?.realms.into_iter().map(row).collect(),
+                response?.into_inner().realms.into_iter().map(row).collect(),
             )
         }
         Command::Add { r#type, change: Change { realm: id, check_connection, options } } => {
             let request =
                 api::CreateRealmRequest { id, r#type, settings: options.complete()?, check_connection };
-            reply(client, realms.create_realm(deadline(request, timeout)).await).map(drop)
+            realms.create_realm(deadline(request, timeout)).await?;
+            Ok(())
         }
         Command::Modify { change: Change { realm: id, check_connection, options }, delete, digest } => {
             let (settings, delete, digest) =
                 (options.complete()?, items(&delete), digest.unwrap_or_default());
             let request = api::UpdateRealmRequest { id, settings, delete, digest, check_connection };
-            reply(client, realms.update_realm(deadline(request, timeout)).await).map(drop)
+            realms.update_realm(deadline(request, timeout)).await?;
+            Ok(())
         }
         Command::Delete { realm: id } => {
-            reply(client, realms.delete_realm(client.request(api::DeleteRealmRequest { id })).await).map(drop)
+            realms.delete_realm(client.request(api::DeleteRealmRequest { id })).await?;
+            Ok(())
         }
         Command::Sync { realm: id, dry_run, options } => {
             let request = api::SyncRealmRequest { id, options: options.0, dry_run };
-            let done = reply(client, realms.sync_realm(deadline(request, timeout)).await)?;
+            let done = realms.sync_realm(deadline(request, timeout)).await?.into_inner();
             done.warnings.iter().for_each(|warning| remark("warning", warning));
             let summary = match (done.changes.is_empty(), dry_run) {
                 (true, _) => "nothing to change\n",
@@ -180,9 +183,9 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
                 (false, false) => "",
             };
             let document = json!({ "changes": done.changes, "warnings": done.warnings, "upid": done.upid });
-            Ok(out.answer(&document, || {
+            out.answer(&document, || {
                 done.changes.iter().flat_map(|line| [line.as_str(), "\n"]).chain([summary]).collect()
-            })?)
+            })
         }
     }
 }

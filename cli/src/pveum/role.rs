@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use quorate_proto::access::v1 as api;
 use serde_json::json;
 
-use super::{items, permissions, reply, table};
+use super::{items, permissions, table};
 use crate::{client::Client, error::Error, output::Output};
 
 #[derive(Debug, Subcommand)]
@@ -51,20 +51,23 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
     match command {
         Command::List => {
             let response = service.list_roles(client.request(api::ListRolesRequest::default())).await;
-            let roles = reply(client, response)?.roles.into_iter();
+            let roles = response?.into_inner().roles.into_iter();
             let rows = roles.map(|role| json!({ "roleid": role.id, "special": u8::from(role.built_in), "privs": role.privileges.join(",") }));
             table::print(out, "roleid special privs", rows.collect())
         }
         Command::Add(Add { roleid: id, privs }) => {
             let request = api::CreateRoleRequest { id, privileges: items(&privs) };
-            reply(client, service.create_role(client.request(request)).await).map(drop)
+            service.create_role(client.request(request)).await?;
+            Ok(())
         }
         Command::Modify(Modify { roleid: id, privs, append }) => {
             let request = api::UpdateRoleRequest { id, privileges: items(&privs), append };
-            reply(client, service.update_role(client.request(request)).await).map(drop)
+            service.update_role(client.request(request)).await?;
+            Ok(())
         }
         Command::Delete(Id { roleid: id }) => {
-            reply(client, service.delete_role(client.request(api::DeleteRoleRequest { id })).await).map(drop)
+            service.delete_role(client.request(api::DeleteRoleRequest { id })).await?;
+            Ok(())
         }
     }
 }

@@ -28,5 +28,5 @@ pub(super) fn cell(value: &Value) -> String {
 pub(super) fn print(out: &mut Output<'_>, keys: &str, rows: Vec<Value>) -> Result<(), Error> {
     let header = keys.split(' ').map(str::to_uppercase).collect();
     let cells = rows.iter().map(|row| keys.split(' ').map(|key| cell(&row[key])).collect());
-    Ok(out.answer(&rows, || columns(&std::iter::once(header).chain(cells).collect::<Vec<_>>()))?)
+    out.answer(&rows, || columns(&std::iter::once(header).chain(cells).collect::<Vec<_>>()))
 }

@@ -7,7 +7,7 @@ use quorate_formats::credentials::totp;
 use quorate_proto::access::v1 as api;
 use serde_json::json;
 
-use super::{reply, table, user::Id, users};
+use super::{table, user::Id, users};
 use crate::{client::Client, error::Error, output::Output};
 
 #[derive(Debug, Subcommand)]
@@ -64,13 +64,13 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             let request =
                 api::AddTotpRequest { user: user.userid, uri, code, description, ..Default::default() };
             let id =
-                reply(client, users(client).add_totp(client.with_new_deadline().request(request)).await)?.id;
-            Ok(out.line(&json!({ "id": id }), || format!("added {id}"))?)
+                users(client).add_totp(client.with_new_deadline().request(request)).await?.into_inner().id;
+            out.line(&json!({ "id": id }), || format!("added {id}"))
         }
         Command::Recovery(id) => {
             let request = api::CreateRecoveryKeysRequest { user: id.userid, ..Default::default() };
-            let keys = reply(client, users(client).create_recovery_keys(client.request(request)).await)?.keys;
-            Ok(out.answer(&keys, || keys.join("\n") + "\n")?)
+            let keys = users(client).create_recovery_keys(client.request(request)).await?.into_inner().keys;
+            out.answer(&keys, || keys.join("\n") + "\n")
         }
         Command::Delete { user, id } => {
             let request = api::DeleteFactorRequest {
@@ -78,13 +78,13 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
                 id: id.unwrap_or_default(),
                 ..Default::default()
             };
-            reply(client, users(client).delete_factor(client.request(request)).await).map(drop)
+            users(client).delete_factor(client.request(request)).await?;
+            Ok(())
         }
-        Command::Unlock(Id { userid: user }) => reply(
-            client,
-            users(client).unlock_factors(client.request(api::UnlockFactorsRequest { user })).await,
-        )
-        .map(drop),
+        Command::Unlock(Id { userid: user }) => {
+            users(client).unlock_factors(client.request(api::UnlockFactorsRequest { user })).await?;
+            Ok(())
+        }
     }
 }
 
@@ -92,10 +92,10 @@ async fn list(userid: Option<String>, client: &Client, out: &mut Output<'_>) -> 
     let request = api::ListUsersRequest { id: userid.unwrap_or_default(), ..Default::default() };
     let mut rows = Vec::new();
     for api::User { id: user, .. } in
-        reply(client, users(client).list_users(client.request(request)).await)?.users
+        users(client).list_users(client.request(request)).await?.into_inner().users
     {
         let request = client.with_new_deadline().request(api::ListFactorsRequest { user: user.clone() });
-        let found = reply(client, users(client).list_factors(request).await)?;
+        let found = users(client).list_factors(request).await?.into_inner();
         rows.extend(found.factors.iter().map(|factor| {
             let is_locked = found.locked_until.is_some() || found.totp_locked && factor.r#type == "totp";
             json!({

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand, builder::BoolishValueParser};
 use quorate_proto::access::v1 as api;
 use serde_json::{Value, json};
 
-use super::{acl, expiry, reply, table, user, users};
+use super::{acl, expiry, table, user, users};
 use crate::{
     client::Client,
     error::Error,
@@ -75,13 +75,13 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
     match command {
         Command::List(id) => {
             let request = api::ListTokensRequest { user: id.userid, ..Default::default() };
-            let tokens = reply(client, users(client).list_tokens(client.request(request)).await)?.tokens;
+            let tokens = users(client).list_tokens(client.request(request)).await?.into_inner().tokens;
             table::print(out, "tokenid privsep expire comment", tokens.iter().map(row).collect())
         }
         Command::Add(settings) => {
             let (user, name, settings) = settings.split();
             let request = client.request(api::CreateTokenRequest { user, name, settings });
-            let created = reply(client, users(client).create_token(request).await)?;
+            let created = users(client).create_token(request).await?.into_inner();
             let token = created.token.unwrap_or_default();
             let document = json!({ "full-tokenid": token.id, "info": row(&token), "value": created.secret });
             let lines =
@@ -96,13 +96,13 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
         Command::Modify(settings) => {
             let (user, name, settings) = settings.split();
             let request = client.request(api::UpdateTokenRequest { user, name, settings });
-            reply(client, users(client).update_token(request).await).map(drop)
+            users(client).update_token(request).await?;
+            Ok(())
         }
-        Command::Delete(TokenId { userid: user, tokenid: name }) => reply(
-            client,
-            users(client).delete_token(client.request(api::DeleteTokenRequest { user, name })).await,
-        )
-        .map(drop),
+        Command::Delete(TokenId { userid: user, tokenid: name }) => {
+            users(client).delete_token(client.request(api::DeleteTokenRequest { user, name })).await?;
+            Ok(())
+        }
         Command::Permissions { id, path } => {
             acl::effective(format!("{}!{}", id.userid, id.tokenid), path, client, out).await
         }

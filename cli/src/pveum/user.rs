@@ -4,7 +4,7 @@ use clap::{Args, Subcommand, builder::BoolishValueParser};
 use quorate_proto::access::v1 as api;
 use serde_json::json;
 
-use super::{acl, expiry, items, reply, table, tfa, token, users};
+use super::{acl, expiry, items, table, tfa, token, users};
 use crate::{
     client::Client,
     error::Error,
@@ -132,7 +132,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             };
             let request =
                 api::CreateUserRequest { user: id.userid.clone(), settings: Some(profile.into()), password };
-            reply(client, users(client).create_user(client.with_new_deadline().request(request)).await)?;
+            users(client).create_user(client.with_new_deadline().request(request)).await?;
             if let Some(name) = id.userid.strip_suffix("@pam") {
                 remark(
                     "note",
@@ -149,11 +149,12 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
                 settings: Some(profile.into()),
                 append_groups: append,
             };
-            reply(client, users(client).update_user(client.request(request)).await).map(drop)
+            users(client).update_user(client.request(request)).await?;
+            Ok(())
         }
         Command::Delete(Id { userid: user }) => {
-            reply(client, users(client).delete_user(client.request(api::DeleteUserRequest { user })).await)
-                .map(drop)
+            users(client).delete_user(client.request(api::DeleteUserRequest { user })).await?;
+            Ok(())
         }
         Command::Permissions { userid, path } => {
             acl::effective(userid.unwrap_or_default(), path, client, out).await
@@ -165,8 +166,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
 
 async fn list(enabled: Option<bool>, full: bool, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut all =
-        reply(client, users(client).list_users(client.request(api::ListUsersRequest::default())).await)?
-            .users;
+        users(client).list_users(client.request(api::ListUsersRequest::default())).await?.into_inner().users;
     all.retain(|user| enabled.is_none_or(|enabled| user.enabled == enabled));
     let rows = all.iter().map(|user| {
         let mut row = json!({
@@ -195,5 +195,6 @@ pub(super) async fn passwd(args: Passwd, client: &Client) -> Result<(), Error> {
     let password = if args.delete { String::new() } else { password::read_new()? };
     let request =
         api::SetPasswordRequest { user: args.id.userid, password, remove: args.delete, ..Default::default() };
-    reply(client, users(client).set_password(client.with_new_deadline().request(request)).await).map(drop)
+    users(client).set_password(client.with_new_deadline().request(request)).await?;
+    Ok(())
 }

@@ -13,7 +13,7 @@ use tokio_stream::StreamExt as _;
 use tonic::{Request, Streaming};
 
 use super::migrate;
-use crate::{archive::follow_with, client::Client, error::Error, exit::Exit, output::Output};
+use crate::{archive::follow_with, client::Client, error::Error, output::Output};
 
 /// The default deadline for renaming or deleting a VM's volumes.
 const VOLUMES: Duration = Duration::from_secs(60);
@@ -63,22 +63,13 @@ pub(crate) struct CloneArgs {
     bwlimit: u64,
 }
 
-/// Convert a stopped VM into a template.
-///
-/// A template never starts. Its disks become the read-only base images of its linked clones.
-#[derive(Debug, clap::Args)]
-pub(crate) struct TemplateArgs {
-    /// VM ID
-    vmid: u32,
-}
-
 pub(crate) fn parse_full(text: &str) -> Result<CloneMode, &'static str> {
     boolean(text)
         .map(|is_full| if is_full { CloneMode::Full } else { CloneMode::Linked })
         .ok_or("expected 0 or 1")
 }
 
-pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let vmid = args.vmid;
     let mut request = api::CloneGuestRequest {
         vmid,
@@ -98,8 +89,7 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
     {
         (request.target, request.migrate) = (target, true);
     }
-    let mut responses =
-        client.archives().clone_guest(Request::new(request)).await.map_err(client.failure())?.into_inner();
+    let mut responses = client.archives().clone_guest(Request::new(request)).await?.into_inner();
     let read = |response: api::CloneGuestResponse| {
         let new_vmid = response.vmid.max(response.migrating_vmid);
         let end = (new_vmid != 0).then_some((new_vmid, response.vmid == 0));
@@ -109,15 +99,12 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
     let is_full: fn(&api::CloneGuestResponse) -> bool = |response| response.mode() != CloneMode::Linked;
     let (new_vmid, is_migrating) =
         follow_with(client, vmid, &mut responses, Some(is_full), read, out).await?;
-    let exit =
-        if is_migrating { follow_migration(new_vmid, responses, client, out).await? } else { Exit::Success };
-    if !matches!(exit, Exit::Success) {
-        return Ok(exit);
+    if is_migrating {
+        follow_migration(new_vmid, responses, client, out).await?;
     }
     out.line(&json!({ "event": "cloned", "vmid": new_vmid }), || {
         format!("INFO: cloned VM {vmid} to VM {new_vmid}")
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
 /// Prints the clone's migration, and waits for the node to remove a clone that has not arrived.
@@ -126,11 +113,11 @@ async fn follow_migration(
     responses: Streaming<api::CloneGuestResponse>,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let mut events = responses.filter_map(|response| response.map(|it| it.migration).transpose());
     let followed = migrate::follow_own(vmid, &mut events, client, out).await;
-    if followed.as_ref().is_err_and(|error| !error.is_broken_pipe()) {
-        events.try_next().await.map_err(client.failure())?;
+    if followed.as_ref().is_err_and(|error| !error.is_broken_pipe() && !matches!(error, Error::Reported(_))) {
+        events.try_next().await?;
     }
     followed
 }
@@ -138,30 +125,29 @@ async fn follow_migration(
 /// Whether `target`, which must be online, is not the VM's node.
 async fn is_other_node(client: &Client, vmid: u32, target: &str) -> Result<bool, Error> {
     let query = client.request(api::GetConfigRequest { vmid, ..Default::default() });
-    let node = client.guests().get_config(query).await.map_err(client.failure())?.into_inner().node;
+    let node = client.guests().get_config(query).await?.into_inner().node;
     if node == target {
         return Ok(false);
     }
     let status = client.quorum().get_status(client.request(GetStatusRequest {})).await;
-    let nodes = status.map_err(client.failure())?.into_inner().status.unwrap_or_default().nodes;
+    let nodes = status?.into_inner().status.unwrap_or_default().nodes;
     if !nodes.iter().any(|one| one.name == target && one.state() == State::Member) {
         let reason =
             format!("--target: '{}' is not an online node; see 'pvecm nodes'", target.escape_debug());
-        return Err(Error::Parameters(vec![reason]));
+        return Err(Error::invalid(reason));
     }
     Ok(true)
 }
 
 pub(super) async fn template(
-    args: &TemplateArgs,
+    args: &super::shared::Guest,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let request = deadline(
         api::ConvertToTemplateRequest { vmid: args.vmid, ..Default::default() },
         client.timeout_or(VOLUMES),
     );
-    client.guests().convert_to_template(request).await.map_err(client.failure())?;
-    out.answer(&json!({ "vmid": args.vmid }), String::new)?;
-    Ok(Exit::Success)
+    client.guests().convert_to_template(request).await?;
+    out.answer(&json!({ "vmid": args.vmid }), String::new)
 }

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, printable},
 };
 
@@ -62,11 +61,11 @@ pub(super) async fn cloudinit(
     args: &CloudinitArgs,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     match args.command {
         Command::Dump { vmid, kind } => {
             let request = client.storage_request(api::DumpCloudInitRequest { vmid });
-            let data = client.guests().dump_cloud_init(request).await.map_err(client.failure())?.into_inner();
+            let data = client.guests().dump_cloud_init(request).await?.into_inner();
             let file = match kind {
                 Kind::User => data.user_data,
                 Kind::Network => data.network_data,
@@ -80,13 +79,7 @@ pub(super) async fn cloudinit(
         }
         Command::Pending { vmid } => {
             let request = client.request(api::ListCloudInitKeysRequest { vmid });
-            let keys = client
-                .guests()
-                .list_cloud_init_keys(request)
-                .await
-                .map_err(client.failure())?
-                .into_inner()
-                .keys;
+            let keys = client.guests().list_cloud_init_keys(request).await?.into_inner().keys;
             let document: Vec<Value> = keys
                 .iter()
                 .map(|one| json!({ "key": one.key, "current": one.current, "next": one.next, "changed": one.changed }))
@@ -95,11 +88,11 @@ pub(super) async fn cloudinit(
         }
         Command::Update { vmid } => {
             let request = client.storage_request(api::UpdateCloudInitRequest { vmid });
-            client.guests().update_cloud_init(request).await.map_err(client.failure())?;
+            client.guests().update_cloud_init(request).await?;
             out.answer(&json!({}), String::new)?;
         }
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 fn pending(keys: &[api::CloudInitKey]) -> String {
@@ -122,18 +115,18 @@ pub(super) fn read_inputs(entries: &mut [ConfigEntry]) -> Result<(), Error> {
             let read = std::fs::File::open(&path)
                 .and_then(|opened| opened.take(SSH_KEYS_MAX + 1).read_to_string(&mut file));
             if read.map_err(|source| Error::ReadInput { path, source })? as u64 > SSH_KEYS_MAX {
-                return Err(Error::Parameters(vec![format!("--sshkeys: {value} is larger than 256 KiB")]));
+                return Err(Error::invalid(format!("--sshkeys: {value} is larger than 256 KiB")));
             }
             *value = encode_ssh_keys(&file);
         } else if key == PASSWORD && value.is_empty() {
             let ask = |prompt: &str| {
                 rpassword::prompt_password(prompt).map_err(|error| {
-                    Error::Parameters(vec![format!("--cipassword requires a value or a terminal: {error}")])
+                    Error::invalid(format!("--cipassword requires a value or a terminal: {error}"))
                 })
             };
             *value = ask("Password: ")?;
             if ask("Repeat it: ")? != *value {
-                return Err(Error::Parameters(vec!["--cipassword: the passwords differ".to_owned()]));
+                return Err(Error::invalid("--cipassword: the passwords differ"));
             }
         }
     }

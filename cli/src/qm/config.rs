@@ -7,11 +7,10 @@ use quorate_formats::guest::import;
 use quorate_proto::guest::v1::{self as api, GuestType};
 use serde_json::json;
 
-use super::{entries, list::GuestSummary};
+use super::{entries, list::GuestSummary, shared::MACHINE};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
 };
 
@@ -19,7 +18,6 @@ use crate::{
 const DISKS: Duration = Duration::from_secs(60);
 /// Time for copying or erasing an image of any size.
 const IMPORT: Duration = Duration::from_secs(24 * 3600);
-pub(super) const MACHINE: GuestType = GuestType::VirtualMachine;
 
 /// Create a VM and its disks.
 ///
@@ -42,10 +40,9 @@ pub(crate) struct CreateArgs {
     options: Vec<String>,
 }
 
-/// Print the configuration of a VM.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfigArgs {
-    /// VM ID
+    /// Guest ID
     vmid: u32,
     /// Show the active configuration, without pending changes
     #[arg(long)]
@@ -66,30 +63,20 @@ Examples:
   qm set 100 --virtio1 local:8")]
 pub(crate) struct SetArgs {
     /// VM ID
-    vmid: u32,
+    pub(super) vmid: u32,
     /// Configuration options as --KEY VALUE; also --delete KEY,..., --revert KEY,... (discards pending changes), --force (with --delete, deletes the volumes), --digest SHA1 and --skiplock
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
-    options: Vec<String>,
+    pub(super) options: Vec<String>,
 }
 
-/// Remove the lock of a VM.
-///
-/// Use this for a lock left behind by an interrupted task. Make sure that no task is still using the VM.
-#[derive(Debug, clap::Args)]
-pub(crate) struct UnlockArgs {
-    /// VM ID
-    vmid: u32,
-}
-
-/// Destroy a VM and the disks that it owns.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DestroyArgs {
-    /// VM ID
+    /// Guest ID
     vmid: u32,
     /// Also delete disks with this ID that the configuration does not reference
     #[arg(long = "destroy-unreferenced-disks")]
     unreferenced: bool,
-    /// Also remove the VM from HA and from backup jobs
+    /// Also remove the guest from HA and from backup jobs
     #[arg(long)]
     purge: bool,
     /// Ignore the configuration lock
@@ -102,17 +89,40 @@ pub(crate) fn warn(warnings: &[String]) {
     warnings.iter().for_each(|warning| remark("warning", warning));
 }
 
-pub(super) async fn create(args: &CreateArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn create(args: &CreateArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut options = args.options.clone();
     let vmid = if args.vmid.starts_with('-') {
         options.insert(0, args.vmid.clone());
         0
     } else {
         args.vmid.parse::<NonZeroU32>().map(NonZeroU32::get).map_err(|_| {
-            Error::Parameters(vec![format!("invalid VM ID '{}': expected 100 to 999999999", args.vmid)])
+            Error::invalid(format!("invalid VM ID '{}': expected 100 to 999999999", args.vmid))
         })?
     };
-    make(MACHINE, vmid, &options, String::new(), disk_timeout(&options), client, out).await
+    let mut read = entries::read(&options)?.for_new_guest()?;
+    if let Some(archive) = read.take("archive") {
+        if vmid == 0 || archive == "-" {
+            return Err(Error::invalid(
+                "--archive needs a VM ID and a file; 'qmrestore - ID' reads standard input",
+            ));
+        }
+        let kib = read.take("bwlimit").map_or(Ok(0), |limit| limit.parse::<u64>());
+        let kib = kib.map_err(|_| Error::invalid("--bwlimit: expected a number of KiB/s"))?;
+        let request = api::RestoreRequest {
+            bytes_per_second: kib.saturating_mul(1024),
+            ..read.into_restore(vmid, archive)?
+        };
+        return crate::archive::restore(MACHINE, request, client, out).await;
+    }
+    for name in ["bwlimit", "force", "storage", "unique"] {
+        if read.take(name).is_some_and(|value| value != "0") {
+            remark("warning", &format!("'qm create --{name}' is ignored: it applies only with --archive"));
+        }
+    }
+    let mut config = quorate_formats::guest::VmConfig::default();
+    read.set.iter().filter(|_| read.start).for_each(|entry| config.set(&entry.key, &entry.value));
+    let patience = disk_timeout(&options) + quorate_formats::guest::start_timeout::extra(&config);
+    send_create(read.into_create(MACHINE, vmid), patience, client, out).await
 }
 
 /// The default deadline of a create or set with these options.
@@ -123,71 +133,32 @@ fn disk_timeout(options: &[String]) -> Duration {
     if options.iter().any(writes_disk) { IMPORT } else { DISKS }
 }
 
-/// Makes a guest of either type; a container is filled from a template.
-pub(crate) async fn make(
-    kind: GuestType,
-    vmid: u32,
-    options: &[String],
-    template: String,
+/// Creates a guest of either type.
+pub(crate) async fn send_create(
+    message: api::CreateRequest,
     patience: Duration,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    let mut read = entries::read(options)?;
-    if !read.delete.is_empty() || !read.revert.is_empty() || !read.digest.is_empty() {
-        let problem = "--delete, --revert and --digest are valid only with `set`";
-        return Err(Error::Parameters(vec![problem.to_owned()]));
-    }
-    if let Some(archive) = read.take("archive") {
-        return super::restore::restore(vmid, &archive, read, client, out).await;
-    }
-    for name in ["bwlimit", "force", "storage", "unique"] {
-        if read.take(name).is_some_and(|value| value != "0") {
-            remark("warning", &format!("'qm create --{name}' is ignored: it applies only with --archive"));
-        }
-    }
-    let pool = read.take("pool").unwrap_or_default();
-    let entries::Entries { set: entries, start, .. } = read;
-    let mut config = quorate_formats::guest::VmConfig::default();
-    entries.iter().filter(|_| start).for_each(|entry| config.set(&entry.key, &entry.value));
-    let patience = patience + quorate_formats::guest::start_timeout::extra(&config);
-    let message = api::CreateRequest {
-        vmid,
-        entries,
-        start,
-        r#type: kind.into(),
-        template,
-        pool,
-        ..Default::default()
-    };
-    let request = deadline(message, client.timeout_or(patience));
-    let answer = client.guests().create(request).await.map_err(client.failure())?.into_inner();
+) -> Result<(), Error> {
+    let has_vmid = message.vmid != 0;
+    let answer = client.guests().create(deadline(message, client.timeout_or(patience))).await?.into_inner();
     warn(&answer.warnings);
-    let status = answer.status.ok_or(Error::Incomplete("the status request"))?;
+    let guest = GuestSummary::required(answer.status)?;
     // Only the number, for `vmid=$(qm create ...)`.
-    let assigned = if vmid == 0 { format!("{}\n", status.vmid) } else { String::new() };
-    out.answer(&GuestSummary::from(status), || assigned)?;
-    Ok(Exit::Success)
-}
-
-pub(super) async fn config(args: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    show(MACHINE, args.vmid, args.current, &args.snapshot, client, out).await
+    out.answer(&guest, || if has_vmid { String::new() } else { format!("{}\n", guest.vmid) })
 }
 
 /// Prints the configuration of a guest.
 pub(crate) async fn show(
     kind: GuestType,
-    vmid: u32,
-    current: bool,
-    snapshot: &str,
+    args: ConfigArgs,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    let mut message =
-        api::GetConfigRequest { vmid, current, snapshot: snapshot.to_owned(), ..Default::default() };
-    message.set_type(kind);
-    let answer =
-        client.guests().get_config(client.request(message)).await.map_err(client.failure())?.into_inner();
+) -> Result<(), Error> {
+    let ConfigArgs { vmid, current, snapshot } = args;
+    let message =
+        api::GetConfigRequest { vmid, current, snapshot, r#type: kind.into(), ..Default::default() };
+    let answer = client.guests().get_config(client.request(message)).await?.into_inner();
     let pair = |entry: api::ConfigEntry| (entry.key, entry.value);
     let entries: BTreeMap<String, String> = answer.entries.into_iter().map(pair).collect();
     let lxc: Vec<(String, String)> = answer.lxc.into_iter().map(pair).collect();
@@ -198,12 +169,7 @@ pub(crate) async fn show(
     let lines = entries.clone().into_iter().chain(lxc);
     out.answer(&document, || {
         lines.map(|(key, value)| format!("{key}: {}\n", value.replace('\n', "\\n"))).collect()
-    })?;
-    Ok(Exit::Success)
-}
-
-pub(super) async fn set(args: &SetArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    change(MACHINE, args.vmid, &args.options, client, out).await
+    })
 }
 
 /// Changes the configuration of a guest.
@@ -213,23 +179,21 @@ pub(crate) async fn change(
     options: &[String],
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let mut read = entries::read(options)?;
     let deletes_volumes = kind == MACHINE && read.take_flag("force")?;
     if deletes_volumes && read.delete.is_empty() {
-        return Err(Error::Parameters(vec!["--force is valid only with --delete".to_owned()]));
+        return Err(Error::invalid("--force is valid only with --delete"));
     }
     let deletion = if deletes_volumes { api::VolumeDeletion::All } else { api::VolumeDeletion::Unspecified };
     read.delete.append(&mut read.cleared);
     if read.start {
-        return Err(Error::Parameters(vec!["--start is valid only with `create`".to_owned()]));
+        return Err(Error::invalid("--start is valid only with `create`"));
     }
     if !read.revert.is_empty() {
         super::pending::revert(kind, vmid, &mut read, client).await?;
     } else if read.set.is_empty() && read.delete.is_empty() {
-        return Err(Error::Parameters(vec![
-            "no changes specified: use --KEY VALUE or --delete KEY".to_owned(),
-        ]));
+        return Err(Error::invalid("no changes specified: use --KEY VALUE or --delete KEY"));
     }
     let entries::Entries { set, delete, digest, skip_lock, .. } = read;
     let message = api::SetConfigRequest {
@@ -244,7 +208,7 @@ pub(crate) async fn change(
     };
     let request =
         deadline(message, client.timeout_or(if deletes_volumes { IMPORT } else { disk_timeout(options) }));
-    let answer = client.guests().set_config(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.guests().set_config(request).await?.into_inner();
     warn(&answer.warnings);
     if deletes_volumes {
         let volumes = answer.deleted_volumes.join(", ");
@@ -257,53 +221,35 @@ pub(crate) async fn change(
         );
     }
     let document = json!({ "pending": answer.pending, "digest": answer.digest, "warnings": answer.warnings });
-    out.answer(&document, String::new)?;
-    Ok(Exit::Success)
-}
-
-pub(super) async fn unlock(args: &UnlockArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    remove_lock(MACHINE, args.vmid, client, out).await
+    out.answer(&document, String::new)
 }
 
 /// Removes the lock of a guest.
-pub(crate) async fn remove_lock(
+pub(crate) async fn unlock(
     kind: GuestType,
     vmid: u32,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let request = client.request(api::UnlockRequest { vmid, r#type: kind.into() });
-    let lock = client.guests().unlock(request).await.map_err(client.failure())?.into_inner().lock;
-    out.answer(&json!({ "lock": lock }), String::new)?;
-    Ok(Exit::Success)
+    let lock = client.guests().unlock(request).await?.into_inner().lock;
+    out.answer(&json!({ "lock": lock }), String::new)
 }
 
-pub(super) async fn destroy(
+/// Destroys a guest. With `force`, a running container is stopped first.
+pub(crate) async fn destroy(
+    kind: GuestType,
     args: &DestroyArgs,
+    force: bool,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    let message = api::DestroyRequest {
-        vmid: args.vmid,
-        unreferenced_disks: args.unreferenced,
-        skip_lock: args.skiplock,
-        purge: args.purge,
-        r#type: MACHINE.into(),
-        ..Default::default()
-    };
-    remove(message, client, out).await
-}
-
-/// Removes a guest.
-pub(crate) async fn remove(
-    message: api::DestroyRequest,
-    client: &Client,
-    out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
+    let DestroyArgs { vmid, unreferenced: unreferenced_disks, purge, skiplock: skip_lock } = *args;
+    let message =
+        api::DestroyRequest { vmid, unreferenced_disks, skip_lock, r#type: kind.into(), purge, force };
     let request = deadline(message, client.timeout_or(DISKS));
-    let freed = client.guests().destroy(request).await.map_err(client.failure())?.into_inner().freed;
+    let freed = client.guests().destroy(request).await?.into_inner().freed;
     out.answer(&json!({ "freed": freed }), || {
         freed.iter().map(|volume| format!("deleted {volume}\n")).collect()
-    })?;
-    Ok(Exit::Success)
+    })
 }

@@ -11,7 +11,7 @@ use quorate_proto::guest::v1 as api;
 use serde_json::json;
 use tonic::Request;
 
-use crate::{archive::follow, client::Client, error::Error, exit::Exit, output::Output};
+use crate::{archive::follow, client::Client, error::Error, output::Output};
 
 /// The default deadline of a resize. On LVM, the new part is overwritten.
 const RESIZE: Duration = Duration::from_secs(24 * 3600);
@@ -117,19 +117,17 @@ pub(super) fn absolute_source(source: &str) -> String {
     path::absolute(&file).unwrap_or(file).display().to_string()
 }
 
-pub(super) async fn disk(args: DiskArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn disk(args: DiskArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     match args.command {
         DiskCommand::Import(args) => import(args, client, out).await,
         DiskCommand::Move(args) => move_disk(args, client, out).await,
-        DiskCommand::Rescan(args) => {
-            super::rescan::rescan(api::GuestType::VirtualMachine, &args, client, out).await
-        }
+        DiskCommand::Rescan(args) => super::rescan::rescan(super::shared::MACHINE, &args, client, out).await,
         DiskCommand::Resize(args) => resize(args, client, out).await,
         DiskCommand::Unlink(args) => super::unlink::unlink(args, client, out).await,
     }
 }
 
-pub(super) async fn import(args: ImportArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn import(args: ImportArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = Request::new(api::ImportDiskRequest {
         vmid: args.vmid,
         source: absolute_source(&args.source),
@@ -137,18 +135,17 @@ pub(super) async fn import(args: ImportArgs, client: &Client, out: &mut Output<'
         format: args.format.unwrap_or_default(),
         target_disk: args.target_disk.unwrap_or_default(),
     });
-    let responses = client.archives().import_disk(request).await.map_err(client.failure())?.into_inner();
+    let responses = client.archives().import_disk(request).await?.into_inner();
     let read = |api::ImportDiskResponse { event, volume_id, key }| {
         (event, (!volume_id.is_empty()).then_some((key, volume_id)))
     };
     let (key, volume) = follow(client, args.vmid, responses, read, out).await?;
     out.line(&json!({ "event": "imported", "key": key, "volume_id": volume }), || {
         format!("{key}: successfully imported disk '{volume}'")
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
-pub(super) async fn move_disk(args: MoveArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn move_disk(args: MoveArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let MoveArgs { vmid, disk, storage, to, format, delete, digest, bwlimit } = args;
     let storage = storage.or(to).unwrap_or_default();
     let message = api::MoveDiskRequest {
@@ -169,26 +166,32 @@ pub(crate) async fn follow_move(
     request: api::MoveDiskRequest,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let (vmid, key) = (request.vmid, request.disk.clone());
-    let responses = client.archives().move_disk(request).await.map_err(client.failure())?.into_inner();
+    let responses = client.archives().move_disk(request).await?.into_inner();
     let read =
         |api::MoveDiskResponse { event, volume_id }| (event, Some(volume_id).filter(|id| !id.is_empty()));
     let volume = follow(client, vmid, responses, read, out).await?;
     out.line(&json!({ "event": "moved", "key": key, "volume_id": volume }), || {
         format!("INFO: moved {key} to {volume}")
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
-pub(super) async fn resize(args: ResizeArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn resize(args: ResizeArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let ResizeArgs { vmid, disk, size, digest, skiplock: skip_lock } = args;
     let message = api::ResizeDiskRequest { vmid, disk, size, digest, skip_lock, ..Default::default() };
+    send_resize(message, client, out).await
+}
+
+/// Grows a VM's disk or a container's volume.
+pub(crate) async fn send_resize(
+    message: api::ResizeDiskRequest,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<(), Error> {
     let request = deadline(message, client.timeout_or(RESIZE));
-    let bytes =
-        client.guests().resize_disk(request).await.map_err(client.failure())?.into_inner().virtual_bytes;
-    out.answer(&json!({ "virtual_bytes": bytes }), String::new)?;
-    Ok(Exit::Success)
+    let bytes = client.guests().resize_disk(request).await?.into_inner().virtual_bytes;
+    out.answer(&json!({ "virtual_bytes": bytes }), String::new)
 }
 
 #[cfg(test)]

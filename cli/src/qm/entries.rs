@@ -4,7 +4,7 @@ use quorate_formats::{
     guest::{import, references},
     syntax::property::{self, Part},
 };
-use quorate_proto::guest::v1::ConfigEntry;
+use quorate_proto::guest::v1::{ConfigEntry, CreateRequest, GuestType, RestoreRequest};
 
 use super::disk::absolute_source;
 use crate::{error::Error, output::remark};
@@ -29,6 +29,44 @@ pub(crate) struct Entries {
 }
 
 impl Entries {
+    /// Rejects the options that need an existing configuration.
+    pub(crate) fn for_new_guest(self) -> Result<Self, Error> {
+        if !self.delete.is_empty() || !self.revert.is_empty() || !self.digest.is_empty() {
+            return Err(Error::invalid("--delete, --revert and --digest are valid only with `set`"));
+        }
+        Ok(self)
+    }
+
+    /// The request for a new guest with these keys.
+    pub(crate) fn into_create(mut self, kind: GuestType, vmid: u32) -> CreateRequest {
+        let pool = self.take("pool").unwrap_or_default();
+        CreateRequest {
+            vmid,
+            entries: self.set,
+            start: self.start,
+            r#type: kind.into(),
+            pool,
+            ..Default::default()
+        }
+    }
+
+    /// The request for a restore, in which these keys replace those of the archive.
+    pub(crate) fn into_restore(mut self, vmid: u32, archive: String) -> Result<RestoreRequest, Error> {
+        let unique = self.take_optional_flag("unique")?;
+        Ok(RestoreRequest {
+            vmid,
+            archive,
+            storage: self.take("storage").unwrap_or_default(),
+            unique: unique == Some(true),
+            keep_identity: unique == Some(false),
+            force: self.take_flag("force")?,
+            pool: self.take("pool").unwrap_or_default(),
+            start: self.start,
+            entries: self.set,
+            ..Default::default()
+        })
+    }
+
     /// Removes an option that is no configuration key, and returns its last value.
     pub(crate) fn take(&mut self, name: &str) -> Option<String> {
         self.set.extract_if(.., |entry| entry.key == name).last().map(|entry| entry.value)
@@ -40,11 +78,11 @@ impl Entries {
     }
 
     /// Like [`Self::take_flag`]; `None` if the option is not given.
-    pub(crate) fn take_optional_flag(&mut self, name: &str) -> Result<Option<bool>, Error> {
+    fn take_optional_flag(&mut self, name: &str) -> Result<Option<bool>, Error> {
         let Some(value) = self.take(name) else { return Ok(None) };
-        property::boolean(&value).map(Some).ok_or_else(|| {
-            Error::Parameters(vec![format!("invalid value '{value}' for --{name}: expected 0 or 1")])
-        })
+        property::boolean(&value)
+            .map(Some)
+            .ok_or_else(|| Error::invalid(format!("invalid value '{value}' for --{name}: expected 0 or 1")))
     }
 }
 

@@ -1,9 +1,6 @@
 //! Following a migration to its end, also over a lost connection: the migration goes on without its watchers.
 
-use std::{
-    io,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use quorate_client::{Cursor, Event as WatchEvent, Watch};
 use quorate_daemon::client::DaemonChannel;
@@ -74,44 +71,13 @@ impl Cursor for MigrationCursor {
     }
 }
 
-/// How following ended, if not well.
-enum Failed {
-    Output(io::Error),
-    Call(Status),
-}
-
-impl From<io::Error> for Failed {
-    fn from(error: io::Error) -> Self {
-        Self::Output(error)
-    }
-}
-
-impl From<Status> for Failed {
-    fn from(status: Status) -> Self {
-        Self::Call(status)
-    }
-}
-
 /// Prints the events of a guest's migration until it ends.
 pub(super) async fn follow(
     client: &Client,
     vmid: u32,
     started: Option<Events<'_>>,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    let followed = to_the_end(client, vmid, started, out).await;
-    followed.map_err(|failed| match failed {
-        Failed::Output(error) => error.into(),
-        Failed::Call(status) => client.failure()(status),
-    })
-}
-
-async fn to_the_end(
-    client: &Client,
-    vmid: u32,
-    started: Option<Events<'_>>,
-    out: &mut Output<'_>,
-) -> Result<Exit, Failed> {
+) -> Result<(), Error> {
     let mut display = Display::new(!out.is_json());
     let request = WatchRequest { vmid, ..WatchRequest::default() };
     let mut cursor = MigrationCursor { migrations: client.migrations(), request };
@@ -119,15 +85,15 @@ async fn to_the_end(
     if let Some(responses) = started {
         loop {
             let response = match responses.try_next().await {
-                Ok(Some(response)) if response.queued_for_ha.is_some() => return Ok(Exit::Success),
+                Ok(Some(response)) if response.queued_for_ha.is_some() => return Ok(()),
                 Ok(Some(response)) => response,
                 // Before the first response it is unknown whether a migration has started.
                 Err(status) if !cursor.is_identified() => return Err(status.into()),
                 Ok(None) | Err(_) => break,
             };
             cursor.identify(&response);
-            if let Some(exit) = print(response.event, &mut display, out)? {
-                return Ok(exit);
+            if print(response.event, &mut display, out)? {
+                return Ok(());
             }
         }
         display.clear();
@@ -141,8 +107,8 @@ async fn to_the_end(
             WatchEvent::Connected => broken_since = None,
             WatchEvent::Message(response) => {
                 is_identified = !response.migration_id.is_empty();
-                if let Some(exit) = print(response.event, &mut display, out)? {
-                    return Ok(exit);
+                if print(response.event, &mut display, out)? {
+                    return Ok(());
                 }
             }
             WatchEvent::Disconnected(error) => {
@@ -163,8 +129,8 @@ async fn to_the_end(
     }
 }
 
-/// Prints an event. Returns the exit code if it is the last one.
-fn print(event: Option<Event>, display: &mut Display, out: &mut Output<'_>) -> Result<Option<Exit>, Failed> {
+/// Prints an event. Returns whether it is the last one.
+fn print(event: Option<Event>, display: &mut Display, out: &mut Output<'_>) -> Result<bool, Error> {
     match event {
         Some(Event::Message(message)) => {
             display.clear();
@@ -173,11 +139,11 @@ fn print(event: Option<Event>, display: &mut Display, out: &mut Output<'_>) -> R
         Some(Event::Progress(progress)) => display.progress(&progress, out)?,
         Some(Event::Ended(ended)) => {
             display.clear();
-            return report_result(ended, out).map(Some);
+            return report_result(ended, out).map(|()| true);
         }
         None => {}
     }
-    Ok(None)
+    Ok(false)
 }
 
 /// Whether a daemon behind the gateway is unreachable, perhaps while it restarts. An unreachable gateway is reported at once.
@@ -194,7 +160,7 @@ fn lost_track(cause: &Status) -> Status {
     quorate_daemon::status::plain(Code::Unavailable, Reason::MigrationOutOfSight, message)
 }
 
-fn report_result(ended: Ended, out: &mut Output<'_>) -> Result<Exit, Failed> {
+fn report_result(ended: Ended, out: &mut Output<'_>) -> Result<(), Error> {
     if !ended.moved {
         let message = format!("{}; the guest remains on the source node", ended.message);
         return Err(quorate_daemon::status::error_named(Code::Aborted, &ended.reason, message).into());
@@ -208,7 +174,7 @@ fn report_result(ended: Ended, out: &mut Output<'_>) -> Result<Exit, Failed> {
     for problem in &ended.problems {
         output::remark("warning", problem);
     }
-    let exit = if ended.problems.is_empty() { Exit::Success } else { Exit::Failed };
+    let is_clean = ended.problems.is_empty();
     let line = Line::Ended {
         moved: true,
         downtime_ms: ended.downtime_ms,
@@ -217,5 +183,5 @@ fn report_result(ended: Ended, out: &mut Output<'_>) -> Result<Exit, Failed> {
         problems: ended.problems,
     };
     out.line(&line, || text)?;
-    Ok(exit)
+    Exit::Failed.unless(is_clean)
 }

@@ -10,7 +10,7 @@ use quorate_daemon::client::deadline;
 use quorate_proto::guest::v1 as api;
 use serde_json::{Value, json};
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Longer than guestd waits for the agent.
 const CALL_TIMEOUT: Duration = Duration::from_secs(200);
@@ -80,7 +80,7 @@ pub(crate) struct CmdArgs {
     command: String,
 }
 
-pub(super) async fn guest(args: &GuestArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn guest(args: &GuestArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let result = match &args.command {
         Command::Cmd(args) => return cmd(args, client, out).await,
         Command::Exec(args) => exec(client, args).await?,
@@ -94,21 +94,19 @@ pub(super) async fn guest(args: &GuestArgs, client: &Client, out: &mut Output<'_
     print(&result, out)
 }
 
-pub(super) async fn cmd(args: &CmdArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn cmd(args: &CmdArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     print(&call(client, args.vmid, &args.command, json!({})).await?, out)
 }
 
 /// JSON escapes the control characters in what the guest has sent.
-fn print(result: &Value, out: &mut Output<'_>) -> Result<Exit, Error> {
-    out.answer(result, || if *result == json!({}) { String::new() } else { format!("{result:#}\n") })?;
-    Ok(Exit::Success)
+fn print(result: &Value, out: &mut Output<'_>) -> Result<(), Error> {
+    out.answer(result, || if *result == json!({}) { String::new() } else { format!("{result:#}\n") })
 }
 
 async fn call(client: &Client, vmid: u32, command: &str, arguments: Value) -> Result<Value, Error> {
     let message =
         api::CallAgentRequest { vmid, command: format!("guest-{command}"), arguments: arguments.to_string() };
-    let response =
-        client.guests().call_agent(deadline(message, CALL_TIMEOUT)).await.map_err(client.failure())?;
+    let response = client.guests().call_agent(deadline(message, CALL_TIMEOUT)).await?;
     serde_json::from_str(&response.into_inner().result)
         .map_err(|_| Error::Incomplete("the guest agent's reply"))
 }
@@ -122,7 +120,7 @@ async fn exec(client: &Client, args: &ExecArgs) -> Result<Value, Error> {
         if read.map_err(|source| Error::ReadInput { path: "standard input".into(), source })? as u64
             > INPUT_MAX
         {
-            return Err(Error::Parameters(vec!["--pass-stdin: the input is longer than 1 MiB".to_owned()]));
+            return Err(Error::invalid("--pass-stdin: the input is longer than 1 MiB"));
         }
         arguments["input-data"] = BASE64.encode(&input).into();
     }

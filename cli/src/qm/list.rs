@@ -3,7 +3,7 @@
 use quorate_proto::guest::v1::{self as api, GuestState, GuestStatus, GuestType};
 use serde::Serialize;
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 const GIB: f64 = 1_073_741_824.0;
 
@@ -17,10 +17,9 @@ pub(crate) struct ListArgs {
     full: Option<Option<String>>,
 }
 
-/// Show the status of a VM.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// VM ID
+    /// Guest ID
     vmid: u32,
     /// Show all details
     #[arg(long)]
@@ -61,6 +60,13 @@ impl From<GuestStatus> for GuestSummary {
     }
 }
 
+impl GuestSummary {
+    /// The status that a response must contain.
+    pub(crate) fn required(status: Option<GuestStatus>) -> Result<Self, Error> {
+        status.map(Self::from).ok_or(Error::Incomplete("the status request"))
+    }
+}
+
 /// The short word for a state.
 pub(super) fn word(status: &GuestStatus) -> &str {
     match status.state() {
@@ -71,16 +77,15 @@ pub(super) fn word(status: &GuestStatus) -> &str {
     }
 }
 
-pub(super) async fn list(_args: &ListArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn list(_args: &ListArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let guests = all(GuestType::VirtualMachine, client).await?;
-    out.answer(&guests, || table(&guests))?;
-    Ok(Exit::Success)
+    out.answer(&guests, || table(&guests))
 }
 
 /// The guests of this node that are of one type.
 pub(crate) async fn all(kind: GuestType, client: &Client) -> Result<Vec<GuestSummary>, Error> {
     let request = client.request(api::ListRequest {});
-    let guests = client.guests().list(request).await.map_err(client.failure())?.into_inner().guests;
+    let guests = client.guests().list(request).await?.into_inner().guests;
     Ok(guests.into_iter().filter(|guest| guest.r#type() == kind).map(GuestSummary::from).collect())
 }
 
@@ -103,23 +108,17 @@ fn table(guests: &[GuestSummary]) -> String {
     std::iter::once(head).chain(rows).map(line).collect()
 }
 
-pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    tell(GuestType::VirtualMachine, args.vmid, args.verbose, client, out).await
-}
-
 /// Tells what a guest does.
-pub(crate) async fn tell(
+pub(crate) async fn status(
     kind: GuestType,
-    vmid: u32,
-    is_verbose: bool,
+    args: &StatusArgs,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    let request = client.request(api::GetStatusRequest { vmid, r#type: kind.into() });
-    let answer = client.guests().get_status(request).await.map_err(client.failure())?.into_inner();
-    let guest = GuestSummary::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
-    out.answer(&guest, || text(&guest, is_verbose))?;
-    Ok(Exit::Success)
+) -> Result<(), Error> {
+    let request = client.request(api::GetStatusRequest { vmid: args.vmid, r#type: kind.into() });
+    let answer = client.guests().get_status(request).await?.into_inner();
+    let guest = GuestSummary::required(answer.status)?;
+    out.answer(&guest, || text(&guest, args.verbose))
 }
 
 fn text(guest: &GuestSummary, verbose: bool) -> String {

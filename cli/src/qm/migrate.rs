@@ -55,34 +55,12 @@ pub(crate) struct MigrateArgs {
     bwlimit: Option<u64>,
 }
 
-/// List the running migrations of the cluster.
-#[derive(Debug, clap::Args)]
-pub(crate) struct MigrationsArgs {}
-
-/// Cancel a migration and keep the VM on its source node. A committed migration cannot be cancelled.
-#[derive(Debug, clap::Args)]
-pub(crate) struct CancelArgs {
-    /// VM ID
-    vmid: u32,
-}
-
-/// Follow a running migration from any node. Ctrl-C stops following but does not cancel it.
-#[derive(Debug, clap::Args)]
-pub(crate) struct WatchArgs {
-    /// VM ID
-    vmid: u32,
-}
-
-pub(crate) async fn migrate(args: MigrateArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    carry_out(wanted(args), client, out).await
-}
-
 /// Has a guest moved, and follows that to its end.
 pub(crate) async fn carry_out(
     request: MigrateRequest,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let (vmid, target) = (request.vmid, request.target.clone());
     let has_storage = !request.target_storage.is_empty();
     let has_options = !request.migration_network.is_empty()
@@ -94,8 +72,8 @@ pub(crate) async fn carry_out(
             let mut events = responses
                 .into_inner()
                 .map(|response| response.inspect(|it| queued.clone_from(&it.queued_for_ha)));
-            let exit = follow_own(vmid, &mut events, client, out).await?;
-            let Some(queued) = queued else { return Ok(exit) };
+            follow_own(vmid, &mut events, client, out).await?;
+            let Some(queued) = queued else { return Ok(()) };
             ha::note_comigrated(&queued.comigrated);
         }
         // The had of the guest's node is down.
@@ -104,11 +82,11 @@ pub(crate) async fn carry_out(
                 let why = format!(
                     "guest {vmid} is managed by HA, which copies its disks to the storages of the same name; omit the target storage, or first run 'ha-manager set {vmid} --state ignored'"
                 );
-                return Err(client.failure()(Status::invalid_argument(why)));
+                return Err(Error::from(Status::invalid_argument(why)));
             }
             ha::migrate_for_qm(vmid, &target, client).await?;
         }
-        Err(status) => return Err(client.failure()(status)),
+        Err(status) => return Err(status.into()),
     }
     if has_options {
         output::remark(
@@ -117,7 +95,7 @@ pub(crate) async fn carry_out(
         );
     }
     ha::note_request(vmid, &format!("migration to '{target}'"));
-    Ok(Exit::Success)
+    Ok(())
 }
 
 /// Follows a migration that this command has started. Ctrl-C cancels it.
@@ -126,7 +104,7 @@ pub(super) async fn follow_own(
     events: Events<'_>,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let followed = follow(client, vmid, Some(events), out);
     tokio::pin!(followed);
     tokio::select! {
@@ -151,42 +129,16 @@ pub(super) async fn follow_own(
         "the migration may still be running: see 'qm migrate-watch {vmid}' and 'qm migrate-cancel {vmid}'"
     );
     output::remark("note", &left);
-    Ok(Exit::Failed)
+    Err(Error::Reported(Exit::Failed))
 }
 
 /// Whether local disks keep a guest from being recovered. Unlike guestd, had knows that on every node.
 async fn has_local_disks(vmid: u32, client: &Client) -> Result<bool, Error> {
     let request = ExplainGuestRequest { vmid, scenario: Scenario::Failure.into(), as_it_is: true };
-    match PlacementServiceClient::new(client.channel()).explain_guest(client.request(request)).await {
-        Ok(response) => {
-            let mut objections = response.get_ref().nodes.iter().flat_map(|node| &node.objections);
-            Ok(objections.any(|objection| objection.code == "local-disk"))
-        }
-        Err(status) => Err(client.failure()(status)),
-    }
-}
-
-fn wanted(args: MigrateArgs) -> MigrateRequest {
-    let kind = match args.migration_type.as_deref() {
-        Some("secure") => MigrationType::Secure,
-        Some("insecure") => MigrationType::Insecure,
-        _ => MigrationType::Unspecified,
-    };
-    MigrateRequest {
-        vmid: args.vmid,
-        target: args.target,
-        online: args.online,
-        with_local_disks: args.with_local_disks,
-        target_storage: args.targetstorage,
-        migration_network: args.migration_network,
-        migration_type: kind.into(),
-        bytes_per_second: args.bwlimit.map(|kib| kib.saturating_mul(1024)),
-        ..MigrateRequest::default()
-    }
-}
-
-pub(crate) async fn watch(args: &WatchArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    follow(client, args.vmid, None, out).await
+    let response =
+        PlacementServiceClient::new(client.channel()).explain_guest(client.request(request)).await?;
+    let mut objections = response.get_ref().nodes.iter().flat_map(|node| &node.objections);
+    Ok(objections.any(|objection| objection.code == "local-disk"))
 }
 
 /// A migration, as `-o json` prints it.
@@ -201,13 +153,9 @@ struct Migration {
     started: u64,
 }
 
-pub(crate) async fn migrations(
-    _: &MigrationsArgs,
-    client: &Client,
-    out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+pub(crate) async fn migrations(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListRequest {});
-    let answer = client.migrations().list(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.migrations().list(request).await?.into_inner();
     let all: Vec<Migration> = answer.migrations.into_iter().map(Migration::from).collect();
     out.answer(&all, || {
         let mut rows = vec![["VMID", "SOURCE", "TARGET", "STATE", "ONLINE"].map(str::to_owned).to_vec()];
@@ -217,8 +165,7 @@ pub(crate) async fn migrations(
             vec![vmid.to_string(), source.clone(), target.clone(), state.clone(), online.to_owned()]
         }));
         if all.is_empty() { String::new() } else { output::columns(&rows) }
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
 impl From<api::Migration> for Migration {
@@ -228,12 +175,36 @@ impl From<api::Migration> for Migration {
     }
 }
 
-pub(crate) async fn cancel(args: &CancelArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(crate) async fn cancel(
+    args: &super::shared::Guest,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<(), Error> {
     let request = client.request(CancelRequest { vmid: args.vmid });
-    let answer = client.migrations().cancel(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.migrations().cancel(request).await?.into_inner();
     let id = answer.migration_id;
-    out.line(&serde_json::json!({ "migration_id": id }), || format!("cancelling migration {id}"))?;
-    Ok(Exit::Success)
+    out.line(&serde_json::json!({ "migration_id": id }), || format!("cancelling migration {id}"))
+}
+
+impl From<MigrateArgs> for MigrateRequest {
+    fn from(args: MigrateArgs) -> Self {
+        let kind = match args.migration_type.as_deref() {
+            Some("secure") => MigrationType::Secure,
+            Some("insecure") => MigrationType::Insecure,
+            _ => MigrationType::Unspecified,
+        };
+        MigrateRequest {
+            vmid: args.vmid,
+            target: args.target,
+            online: args.online,
+            with_local_disks: args.with_local_disks,
+            target_storage: args.targetstorage,
+            migration_network: args.migration_network,
+            migration_type: kind.into(),
+            bytes_per_second: args.bwlimit.map(|kib| kib.saturating_mul(1024)),
+            ..MigrateRequest::default()
+        }
+    }
 }
 
 #[cfg(test)]
@@ -248,7 +219,7 @@ mod tests {
         let line = "qm migrate 106 tre --online --migration_network 10.1.2.0/24";
         let cli = Cli::try_parse_from(line.split(' ')).expect("it is a command");
         let Command::Migrate(args) = cli.command else { panic!("another command") };
-        let wanted = wanted(args);
+        let wanted = MigrateRequest::from(args);
         let expected = MigrateRequest {
             vmid: 106,
             target: "tre".into(),

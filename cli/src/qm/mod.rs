@@ -15,23 +15,17 @@ pub(crate) mod pending;
 pub(crate) mod power;
 mod progress;
 pub(crate) mod rescan;
-mod restore;
 mod run;
+pub(crate) mod shared;
 mod showcmd;
 pub(crate) mod snapshot;
 pub(crate) mod terminal;
 mod unlink;
 
-use std::{ffi::OsString, process::ExitCode};
-
 use clap::{Parser, Subcommand};
 
-use crate::{global::Global, program};
-
-/// Runs `qm` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<Cli>(arguments)
-}
+use self::shared::{Guest, LockableGuest};
+use crate::global::Global;
 
 /// Manage VMs.
 ///
@@ -66,21 +60,47 @@ pub(crate) struct Cli {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     List(list::ListArgs),
+    /// Show the status of a VM.
     Status(list::StatusArgs),
     Create(config::CreateArgs),
+    /// Print the configuration of a VM.
     Config(config::ConfigArgs),
-    Pending(pending::PendingArgs),
+    /// Print the configuration of a VM with the changes that wait for its next start.
+    ///
+    /// Each line begins with cur (the current value), new (the pending value) or del (a pending removal).
+    Pending(Guest),
     Set(config::SetArgs),
-    Unlock(config::UnlockArgs),
+    /// Remove the lock of a VM.
+    ///
+    /// Use this for a lock left behind by an interrupted task. Make sure that no task is still using the VM.
+    Unlock(Guest),
+    /// Destroy a VM and the disks that it owns.
     Destroy(config::DestroyArgs),
-    Start(power::StartArgs),
+    /// Start a VM.
+    ///
+    /// Requires quorum and the VM's lease, which ensures that it runs on only one node. QEMU may take 1 s per GiB, at least 30 s,
+    /// and longer with passthrough or huge pages; --timeout extends that.
+    Start {
+        #[command(flatten)]
+        args: power::StartArgs,
+        /// Start with the CPUs paused; continue with `qm monitor ID cont`
+        #[arg(long)]
+        paused: bool,
+    },
+    /// Shut down a VM and wait until it has stopped (--timeout, default 1m).
     Shutdown(power::ShutdownArgs),
-    Stop(power::StopArgs),
-    Reboot(power::RebootArgs),
-    Reset(power::ResetArgs),
-    Wait(power::WaitArgs),
-    Suspend(power::SuspendArgs),
-    Resume(power::ResumeArgs),
+    /// Stop a VM immediately, like a power cut. Works without quorum.
+    Stop(LockableGuest),
+    /// Shut down a VM (--timeout, default 1m) and start it again with its pending changes.
+    Reboot(Guest),
+    /// Reset a VM, like pressing its reset button.
+    Reset(LockableGuest),
+    /// Wait until a VM has stopped (--timeout, default: no limit).
+    Wait(Guest),
+    /// Suspend a VM: pause its CPUs and keep its memory.
+    Suspend(LockableGuest),
+    /// Resume a suspended VM.
+    Resume(LockableGuest),
     Monitor(power::MonitorArgs),
     Sendkey(power::SendkeyArgs),
     Showcmd(showcmd::ShowcmdArgs),
@@ -90,7 +110,10 @@ pub(crate) enum Command {
     Agent(guest::CmdArgs),
     Terminal(terminal::TerminalArgs),
     Clone(clone::CloneArgs),
-    Template(clone::TemplateArgs),
+    /// Convert a stopped VM into a template.
+    ///
+    /// A template never starts. Its disks become the read-only base images of its linked clones.
+    Template(Guest),
     Disk(disk::DiskArgs),
     /// Import a disk image; the same as `qm disk import`.
     Importdisk(disk::ImportArgs),
@@ -104,13 +127,17 @@ pub(crate) enum Command {
     /// Detach or delete disks; the same as `qm disk unlink`.
     Unlink(unlink::UnlinkArgs),
     Snapshot(snapshot::SnapshotArgs),
+    /// List the snapshots of a guest.
     #[command(name = "listsnapshot")]
-    ListSnapshots(snapshot::ListArgs),
+    ListSnapshots(Guest),
     #[command(name = "delsnapshot")]
     DeleteSnapshot(snapshot::DeleteArgs),
     Rollback(snapshot::RollbackArgs),
     Migrate(migrate::MigrateArgs),
-    Migrations(migrate::MigrationsArgs),
-    MigrateWatch(migrate::WatchArgs),
-    MigrateCancel(migrate::CancelArgs),
+    /// List the running migrations of the cluster.
+    Migrations,
+    /// Follow a running migration from any node. Ctrl-C stops following but does not cancel it.
+    MigrateWatch(Guest),
+    /// Cancel a migration and keep the VM on its source node. A committed migration cannot be cancelled.
+    MigrateCancel(Guest),
 }

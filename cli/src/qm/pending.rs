@@ -9,18 +9,8 @@ use super::entries::Entries;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
 };
-
-/// Print the configuration of a VM with the changes that wait for its next start.
-///
-/// Each line begins with cur (the current value), new (the pending value) or del (a pending removal).
-#[derive(Debug, clap::Args)]
-pub(crate) struct PendingArgs {
-    /// VM ID
-    vmid: u32,
-}
 
 /// One key, as `-o json` prints it.
 #[derive(Debug, Serialize)]
@@ -31,21 +21,13 @@ struct Entry<'a> {
     delete: bool,
 }
 
-pub(super) async fn pending(
-    args: &PendingArgs,
-    client: &Client,
-    out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    show(GuestType::VirtualMachine, args.vmid, client, out).await
-}
-
 /// Prints the current and the pending values of a guest.
 pub(crate) async fn show(
     kind: GuestType,
     vmid: u32,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let ((current, _), (next, _)) =
         (values(kind, vmid, true, client).await?, values(kind, vmid, false, client).await?);
     let keys: BTreeSet<&str> = current.keys().chain(next.keys()).map(String::as_str).collect();
@@ -54,8 +36,7 @@ pub(crate) async fn show(
         Entry { key, value, pending: next.filter(|_| next != value), delete: next.is_none() }
     };
     let entries: Vec<Entry<'_>> = keys.into_iter().map(entry).collect();
-    out.answer(&entries, || entries.iter().map(lines).collect())?;
-    Ok(Exit::Success)
+    out.answer(&entries, || entries.iter().map(lines).collect())
 }
 
 /// Turns `--revert` into changes back to the current values.
@@ -69,7 +50,7 @@ pub(super) async fn revert(
         (values(kind, vmid, true, client).await?, values(kind, vmid, false, client).await?);
     for key in std::mem::take(&mut entries.revert) {
         if entries.delete.contains(&key) || entries.set.iter().any(|entry| entry.key == key) {
-            return Err(Error::Parameters(vec![format!("--revert: '{key}' is given more than once")]));
+            return Err(Error::invalid(format!("--revert: '{key}' is given more than once")));
         }
         match current.get(&key) {
             value if value == next.get(&key) => remark("note", &format!("'{key}' has no pending change")),
@@ -92,7 +73,7 @@ async fn values(
 ) -> Result<(BTreeMap<String, String>, String), Error> {
     let request =
         client.request(api::GetConfigRequest { vmid, current, r#type: kind.into(), ..Default::default() });
-    let response = client.guests().get_config(request).await.map_err(client.failure())?.into_inner();
+    let response = client.guests().get_config(request).await?.into_inner();
     Ok((response.entries.into_iter().map(|entry| (entry.key, entry.value)).collect(), response.digest))
 }
 

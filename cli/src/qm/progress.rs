@@ -32,7 +32,11 @@ impl Display {
     }
 
     /// Updates the bar, or prints a line at most once a second.
-    pub(super) fn progress(&mut self, progress: &Progress, out: &mut Output<'_>) -> io::Result<()> {
+    pub(super) fn progress(
+        &mut self,
+        progress: &Progress,
+        out: &mut Output<'_>,
+    ) -> Result<(), crate::error::Error> {
         let bar = self.bar.get_or_insert_with(|| {
             let style = ProgressStyle::with_template(TEMPLATE).expect("the template is valid");
             ProgressBar::with_draw_target(Some(1), (self.target)()).with_style(style.progress_chars("#-"))

@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, printable},
 };
 
@@ -35,7 +34,7 @@ pub(crate) async fn rescan(
     args: &RescanArgs,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let message = api::RescanVolumesRequest {
         vmid: args.vmid.unwrap_or(0),
         r#type: kind.into(),
@@ -43,9 +42,8 @@ pub(crate) async fn rescan(
         fingerprint_only: false,
     };
     let request = deadline(message, client.timeout_or(RESCAN));
-    let found = client.guests().rescan_volumes(request).await.map_err(client.failure())?.into_inner();
-    out.answer(&document(&found), || text(&found, args.dryrun))?;
-    Ok(Exit::Success)
+    let found = client.guests().rescan_volumes(request).await?.into_inner();
+    out.answer(&document(&found), || text(&found, args.dryrun))
 }
 
 fn document(found: &api::RescanVolumesResponse) -> Value {

@@ -3,10 +3,10 @@
 use quorate_proto::guest::v1::GuestType;
 
 use super::{
-    Cli, Command, clone, cloudinit, config, disk, guest, list, migrate, pending, power, showcmd, snapshot,
-    terminal,
+    Cli, Command, clone, cloudinit, config, disk, follow, guest, list, migrate, pending, power,
+    shared::MACHINE, showcmd, snapshot, terminal,
 };
-use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
+use crate::{client::Client, error::Error, global::Global, output::Output, program::Program};
 
 impl Program for Cli {
     fn global(&self) -> &Global {
@@ -25,20 +25,20 @@ impl Program for Cli {
         )
     }
 
-    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
             Command::List(args) => list::list(&args, client, out).await,
-            Command::Status(args) => list::status(&args, client, out).await,
+            Command::Status(args) => list::status(MACHINE, &args, client, out).await,
             Command::Create(args) => config::create(&args, client, out).await,
-            Command::Config(args) => config::config(&args, client, out).await,
-            Command::Pending(args) => pending::pending(&args, client, out).await,
-            Command::Set(args) => config::set(&args, client, out).await,
-            Command::Unlock(args) => config::unlock(&args, client, out).await,
-            Command::Destroy(args) => config::destroy(&args, client, out).await,
-            Command::Start(args) => power::start(args, client, out).await,
-            Command::Shutdown(args) => power::shutdown(&args, client, out).await,
-            Command::Stop(args) => power::stop(&args, client, out).await,
-            Command::Reboot(args) => power::reboot(&args, client, out).await,
+            Command::Config(args) => config::show(MACHINE, args, client, out).await,
+            Command::Pending(args) => pending::show(MACHINE, args.vmid, client, out).await,
+            Command::Set(args) => config::change(MACHINE, args.vmid, &args.options, client, out).await,
+            Command::Unlock(args) => config::unlock(MACHINE, args.vmid, client, out).await,
+            Command::Destroy(args) => config::destroy(MACHINE, &args, false, client, out).await,
+            Command::Start { args, paused } => power::start(MACHINE, args, paused, client, out).await,
+            Command::Shutdown(args) => power::shutdown(MACHINE, &args, client, out).await,
+            Command::Stop(args) => power::stop(MACHINE, &args, client, out).await,
+            Command::Reboot(args) => power::reboot(GuestType::Unspecified, args.vmid, client, out).await,
             Command::Sendkey(args) => power::sendkey(&args, client, out).await,
             Command::Showcmd(args) => showcmd::showcmd(&args, client, out).await,
             Command::Cloudinit(args) => cloudinit::cloudinit(&args, client, out).await,
@@ -55,22 +55,16 @@ impl Program for Cli {
             Command::Disk(args) => disk::disk(args, client, out).await,
             Command::Importdisk(args) => disk::import(args, client, out).await,
             Command::MoveDisk(args) => disk::move_disk(args, client, out).await,
-            Command::Rescan(args) => {
-                super::rescan::rescan(GuestType::VirtualMachine, &args, client, out).await
-            }
+            Command::Rescan(args) => super::rescan::rescan(MACHINE, &args, client, out).await,
             Command::Resize(args) => disk::resize(args, client, out).await,
             Command::Unlink(args) => super::unlink::unlink(args, client, out).await,
             Command::Snapshot(args) => snapshot::create(args, client, out).await,
-            Command::ListSnapshots(args) => {
-                snapshot::list(GuestType::VirtualMachine, &args, client, out).await
-            }
-            Command::DeleteSnapshot(args) => {
-                snapshot::delete(GuestType::VirtualMachine, args, client, out).await
-            }
-            Command::Rollback(args) => snapshot::rollback(GuestType::VirtualMachine, args, client, out).await,
-            Command::Migrate(args) => migrate::migrate(args, client, out).await,
-            Command::Migrations(args) => migrate::migrations(&args, client, out).await,
-            Command::MigrateWatch(args) => migrate::watch(&args, client, out).await,
+            Command::ListSnapshots(args) => snapshot::list(MACHINE, args.vmid, client, out).await,
+            Command::DeleteSnapshot(args) => snapshot::delete(MACHINE, args, client, out).await,
+            Command::Rollback(args) => snapshot::rollback(MACHINE, args, client, out).await,
+            Command::Migrate(args) => migrate::carry_out(args.into(), client, out).await,
+            Command::Migrations => migrate::migrations(client, out).await,
+            Command::MigrateWatch(args) => follow::follow(client, args.vmid, None, out).await,
             Command::MigrateCancel(args) => migrate::cancel(&args, client, out).await,
         }
     }

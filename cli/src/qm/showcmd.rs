@@ -3,7 +3,7 @@
 use quorate_proto::guest::v1 as api;
 use serde_json::json;
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Print the QEMU command line of a VM's next start.
 #[derive(Debug, clap::Args)]
@@ -15,15 +15,10 @@ pub(crate) struct ShowcmdArgs {
     pretty: bool,
 }
 
-pub(super) async fn showcmd(
-    args: &ShowcmdArgs,
-    client: &Client,
-    out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+pub(super) async fn showcmd(args: &ShowcmdArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.storage_request(api::GetCommandLineRequest { vmid: args.vmid });
-    let words = client.guests().get_command_line(request).await.map_err(client.failure())?.into_inner().words;
-    out.answer(&json!({ "words": words }), || for_shell(&words, args.pretty))?;
-    Ok(Exit::Success)
+    let words = client.guests().get_command_line(request).await?.into_inner().words;
+    out.answer(&json!({ "words": words }), || for_shell(&words, args.pretty))
 }
 
 fn for_shell(words: &[String], pretty: bool) -> String {

@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::list::GuestSummary;
-use crate::{client::Client, error::Error, exit::Exit, output::Output, time::local};
+use crate::{client::Client, error::Error, output::Output, time::local};
 
 /// Time for a snapshot: with the memory all of it is written.
 const SNAPSHOT: Duration = Duration::from_secs(3600);
@@ -34,13 +34,6 @@ pub(crate) struct SnapshotArgs {
     /// Include the VM's memory; the VM is paused while it is saved
     #[arg(long, num_args = 0..=1, default_missing_value = "1", value_parser = ["0", "1"])]
     vmstate: Option<String>,
-}
-
-/// List the snapshots of a guest.
-#[derive(Debug, clap::Args)]
-pub(crate) struct ListArgs {
-    /// Guest ID
-    vmid: u32,
 }
 
 /// Delete a snapshot.
@@ -77,7 +70,7 @@ struct Snapshot {
     vmstate: bool,
 }
 
-pub(super) async fn create(args: SnapshotArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn create(args: SnapshotArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let SnapshotArgs { vmid, name, description, vmstate } = args;
     let with_memory = vmstate.as_deref() == Some("1");
     take(
@@ -93,24 +86,22 @@ pub(crate) async fn take(
     message: api::CreateSnapshotRequest,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let request = deadline(message, client.timeout_or(SNAPSHOT));
-    client.guests().create_snapshot(request).await.map_err(client.failure())?;
-    out.answer(&json!({}), String::new)?;
-    Ok(Exit::Success)
+    client.guests().create_snapshot(request).await?;
+    out.answer(&json!({}), String::new)
 }
 
 pub(crate) async fn list(
     kind: GuestType,
-    args: &ListArgs,
+    vmid: u32,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
-    let request = client.request(api::ListSnapshotsRequest { vmid: args.vmid, r#type: kind.into() });
-    let answer = client.guests().list_snapshots(request).await.map_err(client.failure())?.into_inner();
+) -> Result<(), Error> {
+    let request = client.request(api::ListSnapshotsRequest { vmid, r#type: kind.into() });
+    let answer = client.guests().list_snapshots(request).await?.into_inner();
     let snapshots: Vec<Snapshot> = answer.snapshots.into_iter().map(Snapshot::from).collect();
-    out.answer(&snapshots, || tree(&snapshots, &answer.current_parent))?;
-    Ok(Exit::Success)
+    out.answer(&snapshots, || tree(&snapshots, &answer.current_parent))
 }
 
 pub(crate) async fn delete(
@@ -118,15 +109,14 @@ pub(crate) async fn delete(
     args: DeleteArgs,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let DeleteArgs { vmid, name, force } = args;
     let request = deadline(
         api::DeleteSnapshotRequest { vmid, name, force, r#type: kind.into() },
         client.timeout_or(SNAPSHOT),
     );
-    client.guests().delete_snapshot(request).await.map_err(client.failure())?;
-    out.answer(&json!({}), String::new)?;
-    Ok(Exit::Success)
+    client.guests().delete_snapshot(request).await?;
+    out.answer(&json!({}), String::new)
 }
 
 pub(crate) async fn rollback(
@@ -134,16 +124,15 @@ pub(crate) async fn rollback(
     args: RollbackArgs,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let RollbackArgs { vmid, name, start } = args;
     let request = deadline(
         api::RollbackSnapshotRequest { vmid, name, start, r#type: kind.into() },
         client.timeout_or(SNAPSHOT),
     );
-    let answer = client.guests().rollback_snapshot(request).await.map_err(client.failure())?.into_inner();
-    let guest = GuestSummary::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
-    out.answer(&guest, String::new)?;
-    Ok(Exit::Success)
+    let answer = client.guests().rollback_snapshot(request).await?.into_inner();
+    let guest = GuestSummary::required(answer.status)?;
+    out.answer(&guest, String::new)
 }
 
 impl From<api::Snapshot> for Snapshot {

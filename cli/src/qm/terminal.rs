@@ -1,18 +1,15 @@
 //! `qm terminal`: the first serial port of a machine, as if a terminal hung on it.
 
-use std::{
-    io::{self, IsTerminal as _, Read as _, Write as _},
-    process::{Command, Stdio},
-};
+use std::io::{self, Read as _, Write as _};
 
 use quorate_proto::guest::v1::ConsoleRequest;
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
 };
 
@@ -33,45 +30,38 @@ pub(crate) struct TerminalArgs {
     _iface: Option<String>,
 }
 
-/// A terminal that passes every key on; as before when this is dropped.
-pub(crate) struct Raw(String);
+/// The previous settings of a terminal that now passes every key on. Dropping this restores them.
+pub(crate) struct Raw(Termios);
 
 impl Raw {
-    /// `None` if nobody types.
+    /// `None` if standard input is no terminal.
     pub(crate) fn begin() -> io::Result<Option<Self>> {
-        if !io::stdin().is_terminal() {
-            return Ok(None);
-        }
-        let before = stty(&["-g"])?;
-        stty(&["raw", "-echo"])?;
-        Ok(Some(Self(before.trim().to_owned())))
+        let Ok(before) = tcgetattr(io::stdin()) else { return Ok(None) };
+        let mut raw = before.clone();
+        raw.make_raw();
+        tcsetattr(io::stdin(), OptionalActions::Drain, &raw)?;
+        Ok(Some(Self(before)))
     }
 }
 
 impl Drop for Raw {
     fn drop(&mut self) {
-        let _ = stty(&[&self.0]);
+        let _ = tcsetattr(io::stdin(), OptionalActions::Drain, &self.0);
     }
-}
-
-/// Runs the program that every system has for its terminals.
-fn stty(arguments: &[&str]) -> io::Result<String> {
-    let output = Command::new("stty").args(arguments).stdin(Stdio::inherit()).output()?;
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 pub(super) async fn terminal(
     args: &TerminalArgs,
     client: &Client,
     out: &mut Output<'_>,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let vmid = args.vmid;
     let (typed, keys) = mpsc::channel(AHEAD);
     let first = ConsoleRequest { vmid, data: Default::default() };
     // The first word says whose port it is.
     typed.send(first).await.map_err(|_| Error::Incomplete("the console session"))?;
     let answers = client.guests().console(ReceiverStream::new(keys)).await;
-    let mut answers = answers.map_err(client.failure())?.into_inner();
+    let mut answers = answers?.into_inner();
     let raw = Raw::begin()?;
     if raw.is_some() {
         remark("note", "press Ctrl-O to exit\r");
@@ -83,7 +73,7 @@ pub(super) async fn terminal(
         let _ = end.send(());
     });
     let printed = async {
-        while let Some(answer) = answers.message().await.map_err(client.failure())? {
+        while let Some(answer) = answers.message().await? {
             out.raw(&answer.data)?;
         }
         Ok::<_, Error>(())
@@ -94,7 +84,7 @@ pub(super) async fn terminal(
     }
     drop(raw);
     let _ = writeln!(io::stderr());
-    Ok(Exit::Success)
+    Ok(())
 }
 
 /// Passes on what is typed, until Ctrl-O or the end.

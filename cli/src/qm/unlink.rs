@@ -7,14 +7,10 @@ use quorate_formats::guest::{VmConfig, references};
 use quorate_proto::guest::v1 as api;
 use serde_json::json;
 
-use super::{
-    config::{MACHINE, warn},
-    entries::key_list,
-};
+use super::{config::warn, entries::key_list, shared::MACHINE};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
 };
 
@@ -40,17 +36,14 @@ pub(crate) struct UnlinkArgs {
     force: bool,
 }
 
-pub(super) async fn unlink(args: UnlinkArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn unlink(args: UnlinkArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (vmid, mut keys): (u32, Vec<String>) = (args.vmid, key_list(&args.idlist).collect());
     let (config, digest) = read(client, vmid).await?;
     if keys.is_empty() {
-        return Err(Error::Parameters(vec!["--idlist: expected a disk, such as scsi1".to_owned()]));
+        return Err(Error::invalid("--idlist: expected a disk, such as scsi1"));
     }
     if let Some(key) = keys.iter().find(|key| !references::is_volume_key(key) || config.get(key).is_none()) {
-        return Err(Error::Parameters(vec![format!(
-            "--idlist: VM {vmid} has no disk '{}'",
-            key.escape_debug()
-        )]));
+        return Err(Error::invalid(format!("--idlist: VM {vmid} has no disk '{}'", key.escape_debug())));
     }
     let mut doomed = references::active(&config);
     doomed.retain(|one| keys.contains(&one.key) && (args.force || one.is_unused()));
@@ -75,7 +68,7 @@ pub(super) async fn unlink(args: UnlinkArgs, client: &Client, out: &mut Output<'
         (request.delete, request.delete_volumes) = (vec![disk.key.clone()], true);
     }
     let response = client.guests().set_config(deadline(request, client.timeout_or(DELETE))).await;
-    let response = response.map_err(client.failure())?.into_inner();
+    let response = response?.into_inner();
     warn(&response.warnings);
     keys.retain(|key| response.pending.contains(key));
     let (pending, deleted) = (keys, response.deleted_volumes);
@@ -88,15 +81,13 @@ pub(super) async fn unlink(args: UnlinkArgs, client: &Client, out: &mut Output<'
     }
     out.answer(&json!({ "pending": pending, "deleted_volumes": deleted }), || {
         deleted.iter().map(|volume| format!("Removed volume '{volume}'\n")).collect::<Vec<_>>().concat()
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
 /// A VM's configuration, and its digest.
 async fn read(client: &Client, vmid: u32) -> Result<(VmConfig, String), Error> {
     let query = api::GetConfigRequest { vmid, current: true, r#type: MACHINE.into(), ..Default::default() };
-    let response =
-        client.guests().get_config(client.request(query)).await.map_err(client.failure())?.into_inner();
+    let response = client.guests().get_config(client.request(query)).await?.into_inner();
     let mut config = VmConfig::default();
     for entry in response.entries.iter().filter(|entry| references::is_volume_key(&entry.key)) {
         config.set(&entry.key, &entry.value);

@@ -54,7 +54,7 @@ async fn read_secret(prompt: String) -> Result<String, Error> {
 async fn confirmed_fingerprint(address: &str, client: &Client) -> Result<String, Error> {
     let request =
         client.with_new_deadline().request(GetPeerFingerprintRequest { address: address.to_owned() });
-    let response = client.cluster().get_peer_fingerprint(request).await.map_err(client.failure())?;
+    let response = client.cluster().get_peer_fingerprint(request).await?;
     let fingerprint = response.into_inner().fingerprint;
     let question = format!(
         "The certificate of '{address}' has the SHA-256 fingerprint\n  {fingerprint}\n\
@@ -71,12 +71,10 @@ async fn confirmed_fingerprint(address: &str, client: &Client) -> Result<String,
 pub(super) async fn token_over_ssh(address: &str, client: &Client) -> Result<String, Error> {
     let response = client.cluster().get_node(client.with_new_deadline().request(GetNodeRequest {})).await;
     // A node name has no characters that the remote shell would interpret.
-    let name = response.map_err(client.failure())?.into_inner().node_name;
+    let name = response?.into_inner().node_name;
     let host = host_of(address).to_owned();
     let failed = |why: String| {
-        Error::Parameters(vec![format!(
-            "use_ssh: {why}; without --use_ssh, the root password or a token is used"
-        )])
+        Error::invalid(format!("use_ssh: {why}; without --use_ssh, the root password or a token is used"))
     };
     blocking(move || {
         let remote = format!("pvecm token create --lifetime 5m --node {name}");

@@ -7,7 +7,6 @@ use super::backup::SNAPSHOT_TIMEOUT;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, printable},
 };
 
@@ -27,11 +26,11 @@ pub(super) struct Args {
     pub(super) dry_run: bool,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request =
         deadline(ActivateImportRequest { dry_run: args.dry_run }, client.timeout_or(SNAPSHOT_TIMEOUT));
     let response = RestoreServiceClient::new(client.channel()).activate_import(request).await;
-    let settings = response.map_err(client.failure())?.into_inner().settings;
+    let settings = response?.into_inner().settings;
     let state = if args.dry_run { "held" } else { "activated" };
     let line = |setting: &String| format!("{state:<11}{}\n", printable(setting));
     let text = || {
@@ -41,6 +40,5 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             settings.iter().map(line).collect()
         }
     };
-    out.answer(&serde_json::json!({ "settings": settings }), text)?;
-    Ok(Exit::Success)
+    out.answer(&serde_json::json!({ "settings": settings }), text)
 }

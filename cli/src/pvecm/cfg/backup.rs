@@ -9,7 +9,7 @@ use quorate_config_backup::{Snapshot, archive};
 use quorate_daemon::{client::deadline, clock};
 use quorate_proto::config::v1::{BackupRequest, backup_response::Header};
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Default time limit for reading the whole config store.
 pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -31,21 +31,20 @@ pub(super) struct Args {
     file: PathBuf,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (header, snapshot) = snapshot(client).await?;
     if args.file.as_os_str() == "-" {
         let mut bytes = Vec::new();
         archive::write(&mut bytes, &header, &snapshot).map_err(failed(&args.file))?;
         out.raw(&bytes)?;
-        return Ok(Exit::Success);
+        return Ok(());
     }
     let manifest = archive::create(&args.file, &header, &snapshot).map_err(failed(&args.file))?;
     let text = || {
         let (entries, bytes) = (header.entries, header.content_bytes);
         format!("{}: version {}, {entries} entries, {bytes} bytes\n", args.file.display(), header.version)
     };
-    out.answer(&manifest, text)?;
-    Ok(Exit::Success)
+    out.answer(&manifest, text)
 }
 
 /// The path of the automatic backup before a change, in the state directory, which only root can read.
@@ -67,8 +66,8 @@ pub(in crate::pvecm) async fn write_public(client: &Client, file: &Path) -> Resu
 /// Reads the whole config store at one version.
 pub(super) async fn snapshot(client: &Client) -> Result<(Header, Snapshot), Error> {
     let request = deadline(BackupRequest {}, client.timeout_or(SNAPSHOT_TIMEOUT));
-    let parts = client.history().backup(request).await.map_err(client.failure())?.into_inner();
-    let received = quorate_config_backup::receive(parts).await.map_err(client.failure())?;
+    let parts = client.history().backup(request).await?.into_inner();
+    let received = quorate_config_backup::receive(parts).await?;
     received.ok_or(Error::Incomplete("the snapshot of the config store"))
 }
 

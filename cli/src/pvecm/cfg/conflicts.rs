@@ -12,7 +12,6 @@ use super::{backup::SNAPSHOT_TIMEOUT, entry::Entry};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns, printable, remark},
 };
 
@@ -97,7 +96,7 @@ struct Listed {
     winner_version: u64,
     entries: u64,
     changes: u64,
-    /// `open`, `resolved`, `harmless`, or `unknown` from an older release.
+    /// `open`, `resolved` or `harmless`.
     state: &'static str,
 }
 
@@ -105,7 +104,6 @@ impl From<Conflict> for Listed {
     fn from(conflict: Conflict) -> Self {
         let Conflict { number, version, common_version, winner_version, entries, changes, .. } = conflict;
         let state = match conflict {
-            _ if conflict.id.is_empty() => "unknown",
             Conflict { resolved: true, .. } => "resolved",
             Conflict { undone_files: 0, .. } => "harmless",
             _ => "open",
@@ -130,7 +128,7 @@ struct Shown {
     changes: Vec<Left>,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     match args.action.unwrap_or(Action::List) {
         Action::List => list(client, out).await,
         Action::Show { number, path } => show(client, out, number, path).await,
@@ -139,21 +137,20 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         }
         Action::Dismiss { number } => {
             let request = client.request(DismissConflictRequest { number });
-            client.history().dismiss_conflict(request).await.map_err(client.failure())?;
+            client.history().dismiss_conflict(request).await?;
             out.answer(&serde_json::json!({ "number": number }), || {
                 format!("conflict copy {number} dismissed\n")
             })?;
-            Ok(Exit::Success)
+            Ok(())
         }
         Action::Drop { number } => {
             let request = client.request(DropConflictRequest { number });
-            let answer =
-                client.history().drop_conflict(request).await.map_err(client.failure())?.into_inner();
+            let answer = client.history().drop_conflict(request).await?.into_inner();
             let document = serde_json::json!({ "number": number, "entries": answer.entries });
             out.answer(&document, || {
                 format!("conflict copy {number} with {} entries removed\n", answer.entries)
             })?;
-            Ok(Exit::Success)
+            Ok(())
         }
     }
 }
@@ -162,10 +159,10 @@ async fn restore(
     client: &Client,
     out: &mut Output<'_>,
     request: RestoreConflictRequest,
-) -> Result<Exit, Error> {
+) -> Result<(), Error> {
     let response =
         client.history().restore_conflict(deadline(request, client.timeout_or(SNAPSHOT_TIMEOUT))).await;
-    let response = response.map_err(client.failure())?.into_inner();
+    let response = response?.into_inner();
     let described =
         |change: &UndoneChange| printable(&format!("{}: {}", change.path, change.obstacle)).into_owned();
     let blocked: Vec<String> =
@@ -188,15 +185,14 @@ async fn restore(
     if response.applied && !blocked.is_empty() {
         remark("note", "'pvecm doctor' reports the copy until you restore the rest or dismiss it");
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
-async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListConflictsRequest {});
-    let answer = client.history().list_conflicts(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.history().list_conflicts(request).await?.into_inner();
     let listed: Vec<Listed> = answer.conflicts.into_iter().map(Listed::from).collect();
-    out.answer(&listed, || table(&listed))?;
-    Ok(Exit::Success)
+    out.answer(&listed, || table(&listed))
 }
 
 fn table(listed: &[Listed]) -> String {
@@ -216,22 +212,17 @@ fn table(listed: &[Listed]) -> String {
     columns(&std::iter::once(header).chain(listed.iter().map(row)).collect::<Vec<_>>())
 }
 
-async fn show(
-    client: &Client,
-    out: &mut Output<'_>,
-    number: u64,
-    path: Option<String>,
-) -> Result<Exit, Error> {
+async fn show(client: &Client, out: &mut Output<'_>, number: u64, path: Option<String>) -> Result<(), Error> {
     let request = client.request(GetConflictRequest { number });
-    let mut parts = client.history().get_conflict(request).await.map_err(client.failure())?.into_inner();
+    let mut parts = client.history().get_conflict(request).await?.into_inner();
     let mut shown = Shown::default();
-    while let Some(part) = parts.message().await.map_err(client.failure())? {
+    while let Some(part) = parts.message().await? {
         match part.part {
             Some(Part::Item(item)) => {
                 let entry = Entry::of(item.entry)?;
                 if path.as_ref() == Some(&entry.path) {
                     out.file(&item.content)?;
-                    return Ok(Exit::Success);
+                    return Ok(());
                 }
                 shown.entries.push(entry);
             }
@@ -248,10 +239,9 @@ async fn show(
         }
     }
     if let Some(path) = path {
-        return Err(Error::Parameters(vec![format!("path: '{path}' is not in conflict copy {number}")]));
+        return Err(Error::invalid(format!("path: '{path}' is not in conflict copy {number}")));
     }
-    out.answer(&shown, || shown.text())?;
-    Ok(Exit::Success)
+    out.answer(&shown, || shown.text())
 }
 
 impl Shown {

@@ -8,7 +8,6 @@ use super::version;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, printable},
 };
 
@@ -52,7 +51,7 @@ struct Difference {
 /// One side: the version that made it, and its content.
 type Side = Option<(u64, Bytes)>;
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let to = match args.to {
         Some(version) => at(client, &args.path, version).await?,
         None => version::present(client, &args.path).await?,
@@ -66,8 +65,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let same = from.as_ref().map(|(_, content)| content) == to.as_ref().map(|(_, content)| content);
     let (from, to) = (number(&from), number(&to));
     let difference = Difference { path: args.path, from, to, same, diff };
-    out.answer(&difference, || difference.text())?;
-    Ok(Exit::Success)
+    out.answer(&difference, || difference.text())
 }
 
 impl Difference {

@@ -12,7 +12,6 @@ use super::backup;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, printable, remark},
 };
 
@@ -35,7 +34,7 @@ pub(super) struct Args {
     file: PathBuf,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (header, mut tree) = backup::snapshot(client).await?;
     tree.retain(|path, _| !is_runtime_state(path));
     // Proxmox VE creates a missing key but keeps an existing certificate, so the two would not match.
@@ -67,8 +66,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         remark("warning", &format!("'{}' exceeds pmxcfs's limit of 1 MiB", printable(path)));
     }
     let text = || format!("{}: version {version}, {entries} entries\n", args.file.display());
-    out.answer(&serde_json::json!({ "version": version, "entries": entries }), text)?;
-    Ok(Exit::Success)
+    out.answer(&serde_json::json!({ "version": version, "entries": entries }), text)
 }
 
 /// Proxmox VE would run them as scheduled jobs. Returns a warning.

@@ -5,7 +5,7 @@ use quorate_proto::config::v1::{GetGeneratedRequest, GetRequest};
 use serde::Serialize;
 
 use super::entry::Entry;
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Largest generated file that configd sends.
 const GENERATED_MAX: usize = 64 << 20;
@@ -42,31 +42,29 @@ struct File {
     content_bytes: Option<Vec<u8>>,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     if GENERATED.contains(&args.path.as_str()) {
         return generated(&args.path, client, out).await;
     }
     let request = client.request(GetRequest { path: args.path, linearizable: args.linearizable });
-    let answer = client.config().get(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.config().get(request).await?.into_inner();
     if !out.is_json() {
         out.file(&answer.content)?;
-        return Ok(Exit::Success);
+        return Ok(());
     }
     let (content, content_bytes) = match String::from_utf8(answer.content.into()) {
         Ok(text) => (Some(text), None),
         Err(error) => (None, Some(error.into_bytes())),
     };
     let file = File { entry: Entry::of(answer.entry)?, content, content_bytes };
-    out.answer(&file, String::new)?;
-    Ok(Exit::Success)
+    out.answer(&file, String::new)
 }
 
-async fn generated(name: &str, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn generated(name: &str, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(GetGeneratedRequest { name: name.to_owned() });
     let mut status = client.status().max_decoding_message_size(GENERATED_MAX);
-    let answer = status.get_generated(request).await.map_err(client.failure())?.into_inner();
+    let answer = status.get_generated(request).await?.into_inner();
     let content = String::from_utf8_lossy(&answer.content).into_owned();
     let document = serde_json::json!({ "path": name, "content": content });
-    out.answer(&document, || content)?;
-    Ok(Exit::Success)
+    out.answer(&document, || content)
 }

@@ -4,7 +4,6 @@ use super::version::{self, Version};
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns},
 };
 
@@ -31,11 +30,10 @@ pub(super) struct Args {
     before: u64,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let versions = version::list(client, &args.path, args.limit, args.before).await?;
     let versions: Vec<Version> = versions.into_iter().map(Version::from).collect();
-    out.answer(&versions, || table(&versions, &args.path))?;
-    Ok(Exit::Success)
+    out.answer(&versions, || table(&versions, &args.path))
 }
 
 fn table(versions: &[Version], asked: &str) -> String {

@@ -12,7 +12,7 @@ use super::{
     restore::Options,
     upload::{Upload, unusable},
 };
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 const FORMAT: BackupFormat = BackupFormat::PmxcfsDatabase;
 
@@ -45,7 +45,7 @@ impl Args {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let upload = open(&args.file).map_err(|error| unusable(FORMAT, &args.file, error.into()))?;
     args.options.restore(upload, client, out).await
 }

@@ -6,7 +6,6 @@ use super::entry::Entry;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns},
 };
 
@@ -31,10 +30,9 @@ pub(super) struct Args {
     linearizable: bool,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let entries = entries(&args, client).await?;
-    out.answer(&entries, || if args.long { long(&entries) } else { short(&entries) })?;
-    Ok(Exit::Success)
+    out.answer(&entries, || if args.long { long(&entries) } else { short(&entries) })
 }
 
 /// All pages of the list.
@@ -45,8 +43,7 @@ async fn entries(args: &Args, client: &Client) -> Result<Vec<Entry>, Error> {
         linearizable: args.linearizable,
         ..ListRequest::default()
     };
-    let entries = client.store().list_with(request, |page| client.request(page)).await;
-    let entries = entries.map_err(|error| client.failure()(error.into_status()))?;
+    let entries = client.store().list_with(request, |page| client.request(page)).await?;
     Ok(entries.into_iter().map(Entry::from).collect())
 }
 

@@ -3,7 +3,7 @@
 use quorate_proto::config::v1::MkdirRequest;
 
 use super::entry::Entry;
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Create a directory in the config store. Requires quorum.
 #[derive(Debug, clap::Args)]
@@ -20,15 +20,14 @@ pub(super) struct Args {
     parents: bool,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let may_lack_parents = !args.parents && args.path.contains('/');
     let request = client.request(MkdirRequest {
         path: args.path,
         parents: args.parents,
         request_id: Default::default(),
     });
-    let answer = client.config().mkdir(request).await.map_err(client.failure());
+    let answer = client.config().mkdir(request).await.map_err(Error::from);
     let answer = answer.map_err(|error| error.hinting_at_parents(may_lack_parents))?.into_inner();
-    out.answer(&Entry::of(answer.entry)?, String::new)?;
-    Ok(Exit::Success)
+    out.answer(&Entry::of(answer.entry)?, String::new)
 }

@@ -25,7 +25,7 @@ mod watch;
 
 use clap::Subcommand;
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Read, write and watch the config store, the files in /etc/pve that all nodes share.
 ///
@@ -67,29 +67,6 @@ enum Action {
 }
 
 impl Args {
-    /// The full name of the command.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::Get(_) => "pvecm cfg get",
-            Action::Put(_) => "pvecm cfg put",
-            Action::Ls(_) => "pvecm cfg ls",
-            Action::Mkdir(_) => "pvecm cfg mkdir",
-            Action::Mv(_) => "pvecm cfg mv",
-            Action::Rm(_) => "pvecm cfg rm",
-            Action::Watch(_) => "pvecm cfg watch",
-            Action::Status(_) => "pvecm cfg status",
-            Action::History(_) => "pvecm cfg history",
-            Action::Diff(_) => "pvecm cfg diff",
-            Action::Rollback(_) => "pvecm cfg rollback",
-            Action::Backup(_) => "pvecm cfg backup",
-            Action::Restore(_) => "pvecm cfg restore",
-            Action::Import(_) => "pvecm cfg import",
-            Action::Activate(_) => "pvecm cfg activate",
-            Action::Export(_) => "pvecm cfg export",
-            Action::Conflicts(_) => "pvecm cfg conflicts",
-        }
-    }
-
     /// Whether the command may change the config store.
     pub(super) const fn may_change(&self) -> bool {
         match &self.action {
@@ -103,7 +80,7 @@ impl Args {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     match args.action {
         Action::Get(args) => get::run(args, client, out).await,
         Action::Put(args) => put::run(args, client, out).await,

@@ -6,7 +6,7 @@ use super::{
     conf_outcome::{self, Outcome},
     entry::Entry,
 };
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Rename a file or an empty directory in the config store; an existing file is replaced atomically. Requires quorum.
 #[derive(Debug, clap::Args)]
@@ -24,12 +24,11 @@ pub(super) struct Args {
     conf: conf_outcome::WaitArgs,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let outcome = Outcome::expect(&args.conf, client, &args.to).await;
     let request =
         client.request(RenameRequest { from: args.from, to: args.to, request_id: Default::default() });
-    let answer = client.config().rename(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.config().rename(request).await?.into_inner();
     Outcome::wait(outcome, client).await?;
-    out.answer(&Entry::of(answer.entry)?, String::new)?;
-    Ok(Exit::Success)
+    out.answer(&Entry::of(answer.entry)?, String::new)
 }

@@ -13,7 +13,7 @@ use super::{
     conf_outcome::{self, Outcome},
     entry::Entry,
 };
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// The most that a call can carry: far more than a file may have, which the daemon decides.
 const READ_MAX: u64 = 4 << 20;
@@ -47,7 +47,7 @@ pub(super) struct Args {
     conf: conf_outcome::WaitArgs,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let content = read(&args.file).map_err(|source| Error::ReadInput { path: args.file.clone(), source })?;
     if content.len() as u64 > READ_MAX {
         return Err(Error::InputTooLong { path: args.file, max: READ_MAX });
@@ -63,15 +63,14 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         request_id: Default::default(),
         make_parents: args.parents,
     });
-    let answer = client.config().put(request).await.map_err(client.failure());
+    let answer = client.config().put(request).await.map_err(Error::from);
     let answer = answer.map_err(|error| error.hinting_at_parents(may_lack_parents))?.into_inner();
     let entry = Entry::of(answer.entry)?;
     Outcome::wait(outcome, client).await?;
     for mistake in mistakes {
         crate::output::remark("warning", &mistake);
     }
-    out.answer(&entry, || format!("{}: {} bytes, version {}\n", entry.name(), entry.size, entry.version))?;
-    Ok(Exit::Success)
+    out.answer(&entry, || format!("{}: {} bytes, version {}\n", entry.name(), entry.size, entry.version))
 }
 
 fn read(file: &Path) -> io::Result<Vec<u8>> {

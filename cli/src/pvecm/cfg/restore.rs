@@ -20,7 +20,6 @@ use crate::{
     ask::ask,
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, printable, remark},
     procedure,
 };
@@ -54,7 +53,7 @@ impl Args {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let data: Box<dyn Read + Send> = if args.file.as_os_str() == "-" {
         Box::new(io::stdin())
     } else {
@@ -89,7 +88,7 @@ impl Options {
         upload: Upload,
         client: &Client,
         out: &mut Output<'_>,
-    ) -> Result<Exit, Error> {
+    ) -> Result<(), Error> {
         let options = RestoreOptions {
             format: upload.format.into(),
             prefix: self.prefix,
@@ -100,7 +99,7 @@ impl Options {
         plan.warnings.iter().for_each(|warning| remark("warning", &printable(warning)));
         out.answer(&plan, || plan.text())?;
         if self.dry_run || (plan.changes.is_empty() && plan.conflicts.is_empty()) {
-            return Ok(Exit::Success);
+            return Ok(());
         }
         if !plan.conflicts.is_empty() {
             return Err(Error::Conflicts(plan.conflicts));
@@ -118,7 +117,7 @@ impl Options {
             );
         }
         crate::pvecm::user::warn_of_restrictions(&client.with_new_deadline()).await;
-        Ok(Exit::Success)
+        Ok(())
     }
 }
 
@@ -134,7 +133,7 @@ async fn confirm(changes: usize) -> Result<(), Error> {
 async fn apply(plan_id: String, client: &Client) -> Result<RestoreResult, Error> {
     let request = deadline(ApplyRestoreRequest { plan_id }, client.timeout_or(SNAPSHOT_TIMEOUT));
     let response = RestoreServiceClient::new(client.channel()).apply_restore(request).await;
-    let id = response.map_err(client.failure())?.into_inner().procedure_id;
+    let id = response?.into_inner().procedure_id;
     let progress = Notify::new();
     let mut result = pin!(procedure::follow_or_cancel(client, &id, |event| match event.level() {
         Level::Step => progress.notify_one(),

@@ -2,7 +2,7 @@
 
 use quorate_proto::config::v1::DeleteRequest;
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Delete a file or an empty directory from the config store. Requires quorum.
 #[derive(Debug, clap::Args)]
@@ -19,13 +19,12 @@ pub(super) struct Args {
     expected_version: Option<u64>,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(DeleteRequest {
         path: args.path.clone(),
         expected_version: args.expected_version,
         request_id: Default::default(),
     });
-    let answer = client.config().delete(request).await.map_err(client.failure())?.into_inner();
-    out.answer(&serde_json::json!({ "path": args.path, "version": answer.version }), String::new)?;
-    Ok(Exit::Success)
+    let answer = client.config().delete(request).await?.into_inner();
+    out.answer(&serde_json::json!({ "path": args.path, "version": answer.version }), String::new)
 }

@@ -4,7 +4,7 @@ use quorate_formats::replication;
 use quorate_proto::config::v1::PutRequest;
 
 use super::{entry::Entry, version};
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Restore an earlier version of a file by writing it as a new version; the history is kept.
 ///
@@ -25,13 +25,12 @@ pub(super) struct Args {
     version: u64,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     if replication::parse_path(args.path.trim_start_matches("/etc/pve").trim_start_matches('/')).is_some() {
-        return Err(Error::Parameters(vec![
+        return Err(Error::invalid(
             "path: an old replication record would let HA start the guest on an outdated replica; to replace a damaged \
-             one, run 'pvesr delete --force' and create the job again"
-                .to_owned(),
-        ]));
+             one, run 'pvesr delete --force' and create the job again",
+        ));
     }
     let old = version::get(client, &args.path, args.version).await?;
     let present = version::present(client, &args.path).await?;
@@ -43,11 +42,8 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         request_id: Default::default(),
         make_parents: true,
     });
-    let answer = client.config().put(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.config().put(request).await?.into_inner();
     let entry = Entry::of(answer.entry)?;
     let from = old.version.map_or(args.version, |old| old.version);
-    out.answer(&entry, || {
-        format!("{}: restored version {from} as version {}\n", entry.name(), entry.version)
-    })?;
-    Ok(Exit::Success)
+    out.answer(&entry, || format!("{}: restored version {from} as version {}\n", entry.name(), entry.version))
 }

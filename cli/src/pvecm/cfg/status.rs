@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use quorate_proto::config::v1::{GetStatusRequest, GetStatusResponse, get_status_response::State};
 use serde::Serialize;
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{client::Client, error::Error, output::Output};
 
 /// Show the version, checksum and state of this node's replica of the config store.
 ///
@@ -150,12 +150,11 @@ impl Replica {
     }
 }
 
-pub(super) async fn run(_args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(_args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(GetStatusRequest {});
-    let answer = client.config().get_status(request).await.map_err(client.failure())?;
+    let answer = client.config().get_status(request).await?;
     let replica = Replica::from(answer.into_inner());
-    out.answer(&replica, || replica.text())?;
-    Ok(Exit::Success)
+    out.answer(&replica, || replica.text())
 }
 
 #[cfg(test)]

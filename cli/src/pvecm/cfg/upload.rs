@@ -61,7 +61,7 @@ impl Upload {
             Some(Reason::Archive | Reason::Database) => {
                 unusable(format, &path, printable(status.message()).into())
             }
-            _ => client.failure()(status),
+            _ => Error::from(status),
         })?;
         plan.ok_or(Error::Incomplete("the restore plan"))
     }

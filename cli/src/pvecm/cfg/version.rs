@@ -92,14 +92,14 @@ pub(super) async fn list(
     before: u64,
 ) -> Result<Vec<FileVersion>, Error> {
     let request = client.request(ListVersionsRequest { path: path.to_owned(), limit, before });
-    let answer = client.history().list_versions(request).await.map_err(client.failure())?;
+    let answer = client.history().list_versions(request).await?;
     Ok(answer.into_inner().versions)
 }
 
 /// What a path held at a version.
 pub(super) async fn get(client: &Client, path: &str, version: u64) -> Result<GetVersionResponse, Error> {
     let request = client.request(GetVersionRequest { path: path.to_owned(), version });
-    Ok(client.history().get_version(request).await.map_err(client.failure())?.into_inner())
+    Ok(client.history().get_version(request).await?.into_inner())
 }
 
 /// The version and content of a file now; `None` if there is none.
@@ -111,6 +111,6 @@ pub(super) async fn present(client: &Client, path: &str) -> Result<Option<(u64, 
             Ok(Some((answer.entry.unwrap_or_default().version, answer.content)))
         }
         Err(status) if status.code() == Code::NotFound => Ok(None),
-        Err(status) => Err(client.failure()(status)),
+        Err(status) => Err(status.into()),
     }
 }

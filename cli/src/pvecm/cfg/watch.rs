@@ -9,7 +9,6 @@ use super::entry::Entry;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, printable},
 };
 
@@ -75,16 +74,16 @@ impl Changed {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let watch = watch(args, client, out);
     match client.timeout() {
         // Told from outside: a stream's own deadline covers only its beginning.
-        Some(limit) => tokio::time::timeout(limit, watch).await.unwrap_or(Ok(Exit::Success)),
+        Some(limit) => tokio::time::timeout(limit, watch).await.unwrap_or(Ok(())),
         None => watch.await,
     }
 }
 
-async fn watch(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn watch(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut watch = match args.after {
         Some(version) => client.store().watch_after([args.prefix], version),
         None => client.store().watch([args.prefix]),
@@ -104,7 +103,7 @@ async fn watch(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit
             Event::Disconnected(error) if last_version.is_some() && is_transient(error.status()) => {
                 tracing::warn!(reason = error.message(), after = last_version, "watch interrupted, resuming");
             }
-            Event::Disconnected(error) => return Err(client.failure()(error.into_status())),
+            Event::Disconnected(error) => return Err(error.into()),
         }
     }
 }

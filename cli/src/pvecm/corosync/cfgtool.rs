@@ -34,8 +34,7 @@ struct Links {
 
 pub(super) async fn show(args: Args, client: &Client) -> Result<(String, Exit), Error> {
     let mut service = client.membership();
-    let ring = service.get_status(client.request(GetStatusRequest {})).await;
-    let ring = ring.map_err(client.failure())?.into_inner();
+    let ring = service.get_status(client.request(GetStatusRequest {})).await?.into_inner();
     if ring.node_id == 0 {
         return Err(view::no_ring(client, ring.down_reason).await);
     }
@@ -43,8 +42,8 @@ pub(super) async fn show(args: Args, client: &Client) -> Result<(String, Exit), 
     let members = service.list_members(client.request(ListMembersRequest {})).await;
     let links = Links {
         is_knet: ring.transport == "knet",
-        links: links.map_err(client.failure())?.into_inner().links,
-        members: members.map_err(client.failure())?.into_inner().members,
+        links: links?.into_inner().links,
+        members: members?.into_inner().members,
     };
     let text = if args.nodes && !args.status { links.by_node() } else { links.by_link(args.brief) };
     Ok((format!("Local node ID {}, transport {}\n{text}", ring.node_id, ring.transport), Exit::Success))

@@ -61,7 +61,7 @@ fn run<A: Parser>(
     let shown = client::block_on(&global, command.get_name(), async |client| {
         let (text, exit) = show(args, client).await?;
         match Output::new(Format::Text, &mut io::stdout().lock()).file(text.as_bytes()) {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
+            Err(error) if !error.is_broken_pipe() => Err(error),
             _ => Ok(exit),
         }
     });

@@ -60,11 +60,11 @@ impl From<Finding> for Remark {
     }
 }
 
-pub(in crate::pvecm) fn run(source: &Path, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(in crate::pvecm) fn run(source: &Path, out: &mut Output<'_>) -> Result<(), Error> {
     let document =
         examine(&read(source).map_err(|error| Error::ReadInput { path: source.to_owned(), source: error })?);
     out.answer(&document, || text(&document))?;
-    Ok(if document.guests.iter().all(|guest| guest.ready) { Exit::Success } else { Exit::Unfit })
+    Exit::Unfit.unless(document.guests.iter().all(|guest| guest.ready))
 }
 
 /// No secret is read.

@@ -19,7 +19,6 @@ use tonic::Request;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns, remark},
     procedure::{follow_or_cancel, print_event},
 };
@@ -121,24 +120,13 @@ struct Listed {
 }
 
 impl Args {
-    /// The command as the user knows it.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::List => "pvecm link list",
-            Action::Status => "pvecm link status",
-            Action::Add { .. } => "pvecm link add",
-            Action::Set { .. } => "pvecm link set",
-            Action::Remove { .. } => "pvecm link remove",
-        }
-    }
-
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
         !matches!(self.action, Action::List | Action::Status)
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (change, options) = match args.action {
         Action::List => return list(client, out).await,
         Action::Status => return status::run(client, out).await,
@@ -153,16 +141,14 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let step_timeout = client.timeout().and_then(|timeout| timeout.try_into().ok());
     let request = ChangeLinkRequest { change: Some(change), dry_run: options.dry_run, step_timeout };
     let changed = apply(client, request).await?;
-    out.answer(&changed, || text(&changed))?;
-    Ok(Exit::Success)
+    out.answer(&changed, || text(&changed))
 }
 
 async fn apply(client: &Client, request: ChangeLinkRequest) -> Result<Changed, Error> {
     let dry_run = request.dry_run;
     let mut request = Request::new(request);
     request.set_timeout(client.timeout_or(VALIDATION_TIMEOUT));
-    let plan = LinkServiceClient::new(client.channel()).change_link(request).await;
-    let plan = plan.map_err(client.failure())?.into_inner();
+    let plan = LinkServiceClient::new(client.channel()).change_link(request).await?.into_inner();
     for node in &plan.unreachable_nodes {
         remark(
             "warning",
@@ -181,7 +167,7 @@ fn by_node(addresses: Vec<(String, String)>) -> Result<HashMap<String, String>, 
     let mut map = HashMap::new();
     for (node, address) in addresses {
         if let Some(first) = map.insert(node.clone(), address) {
-            return Err(Error::Parameters(vec![format!("{node}: given twice, first with {first}")]));
+            return Err(Error::invalid(format!("{node}: given twice, first with {first}")));
         }
     }
     Ok(map)
@@ -198,10 +184,10 @@ fn text(changed: &Changed) -> String {
     format!("all reachable nodes accept the change; nothing was changed. Steps:\n{steps}")
 }
 
-async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let response =
         LinkServiceClient::new(client.channel()).list_links(client.request(ListLinksRequest {})).await;
-    let response = response.map_err(client.failure())?.into_inner();
+    let response = response?.into_inner();
     let (nodes, links) = (response.nodes, response.links.into_iter());
     let links: Vec<Listed> = links
         .map(|link| Listed { link: link.link, addresses: link.addresses.into_iter().collect() })
@@ -214,8 +200,7 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
         };
         let rows: Vec<Vec<String>> = std::iter::once(header).chain(links.iter().map(row)).collect();
         columns(&rows)
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
 #[cfg(test)]

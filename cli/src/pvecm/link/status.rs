@@ -8,7 +8,6 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns},
     pvecm::view,
 };
@@ -64,18 +63,17 @@ impl Shown {
     }
 }
 
-pub(super) async fn run(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let names = view::node_names(client).await?;
     let request = client.request(ListLinksRequest {});
-    let answer = client.membership().list_links(request).await.map_err(client.failure())?.into_inner();
+    let answer = client.membership().list_links(request).await?.into_inner();
     let links: Vec<Shown> = answer.links.into_iter().map(|link| Shown::new(link, &names)).collect();
     out.answer(&links, || {
         let header = ["NODEID", "NODE", "LINK", "FROM", "TO", "STATE", "LATENCY", "MTU", "CIPHER"];
         let mut rows = vec![header.map(str::to_owned).to_vec()];
         rows.extend(links.iter().map(Shown::row));
         columns(&rows)
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
 #[cfg(test)]

@@ -18,7 +18,6 @@ use self::options::Options;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, columns, printable, remark},
 };
 
@@ -83,41 +82,29 @@ enum Action {
 }
 
 impl Args {
-    /// The command as the user knows it.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::List => "pvecm notification list",
-            Action::Show { .. } => "pvecm notification show",
-            Action::Add { .. } => "pvecm notification add",
-            Action::Set { .. } => "pvecm notification set",
-            Action::Remove { .. } => "pvecm notification remove",
-            Action::Test { .. } => "pvecm notification test",
-        }
-    }
-
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
         matches!(self.action, Action::Add { .. } | Action::Set { .. } | Action::Remove { .. })
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (mut service, digest) = (NotificationServiceClient::new(client.channel()), String::new());
     let (name, result) = match args.action {
         Action::List => {
             let entries = entries(client).await?;
             out.answer(&entries.iter().map(document).collect::<Value>(), || table(&entries))?;
-            return Ok(Exit::Success);
+            return Ok(());
         }
         Action::Show { name } => {
             let entry = find(client, &name).await?;
             out.answer(&document(&entry), || details(&entry))?;
-            return Ok(Exit::Success);
+            return Ok(());
         }
         Action::Add { kind, name, options } => {
             let (is_target, settings) = (kind != "matcher", options.settings(Vec::new())?);
             let request = api::CreateNotificationEntryRequest { kind, name: name.clone(), settings };
-            service.create_notification_entry(client.request(request)).await.map_err(client.failure())?;
+            service.create_notification_entry(client.request(request)).await?;
             if is_target && !out.is_json() {
                 remark(
                     "next",
@@ -131,16 +118,16 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         Action::Set { name, delete, options } => {
             let (kind, settings) = (find(client, &name).await?.kind, options.settings(delete)?);
             if settings.is_empty() {
-                return Err(Error::Parameters(vec!["expected at least one setting, or --delete".to_owned()]));
+                return Err(Error::invalid("expected at least one setting, or --delete"));
             }
             let request = api::UpdateNotificationEntryRequest { kind, name: name.clone(), settings, digest };
-            service.update_notification_entry(client.request(request)).await.map_err(client.failure())?;
+            service.update_notification_entry(client.request(request)).await?;
             (name, "changed")
         }
         Action::Remove { name } => {
             let NotificationEntry { kind, origin, .. } = find(client, &name).await?;
             let request = api::DeleteNotificationEntryRequest { kind, name: name.clone(), digest };
-            service.delete_notification_entry(client.request(request)).await.map_err(client.failure())?;
+            service.delete_notification_entry(client.request(request)).await?;
             (name, if origin == "user-created" { "removed" } else { "reset" })
         }
         Action::Test { name } => {
@@ -148,21 +135,20 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
                 api::TestNotificationTargetRequest { name: name.clone() },
                 client.timeout_or(TEST_TIMEOUT),
             );
-            service.test_notification_target(request).await.map_err(client.failure())?;
+            service.test_notification_target(request).await?;
             out.answer(&json!({"name": name, "result": "accepted"}), || {
                 format!("'{name}' accepted the test message\n")
             })?;
-            return Ok(Exit::Success);
+            return Ok(());
         }
     };
-    out.answer(&json!({"name": name, "result": result}), || format!("'{name}' was {result}\n"))?;
-    Ok(Exit::Success)
+    out.answer(&json!({"name": name, "result": result}), || format!("'{name}' was {result}\n"))
 }
 
 async fn entries(client: &Client) -> Result<Vec<NotificationEntry>, Error> {
     let request = client.request(api::ListNotificationEntriesRequest {});
     let response = NotificationServiceClient::new(client.channel()).list_notification_entries(request).await;
-    Ok(response.map_err(client.failure())?.into_inner().entries)
+    Ok(response?.into_inner().entries)
 }
 
 async fn find(client: &Client, name: &str) -> Result<NotificationEntry, Error> {

@@ -121,9 +121,9 @@ impl Options {
             delete.into_iter().map(|key| (key, NotificationValues::default())).collect();
         for (key, values) in all.filter(|(_, values)| !values.is_empty()) {
             if settings.insert(key.to_owned(), NotificationValues { values }).is_some() {
-                return Err(Error::Parameters(vec![format!(
+                return Err(Error::invalid(format!(
                     "delete: cannot set and delete '{key}' at the same time"
-                )]));
+                )));
             }
         }
         Ok(settings)
@@ -141,7 +141,7 @@ fn secret(name: &str, path: &str) -> Result<String, Error> {
         let unreadable = |source| Error::ReadInput { path: "the terminal".into(), source };
         let typed = rpassword::prompt_password(format!("Enter {name}: ")).map_err(unreadable)?;
         return if typed.is_empty() {
-            Err(Error::Parameters(vec![format!("{name}: it is empty")]))
+            Err(Error::invalid(format!("{name}: it is empty")))
         } else {
             Ok(typed)
         };
@@ -157,7 +157,7 @@ fn secret(name: &str, path: &str) -> Result<String, Error> {
         Ok(_) => format!("it is empty or longer than {SECRET_MAX} bytes"),
         Err(error) => error.to_string(),
     };
-    Err(Error::Parameters(vec![format!(
+    Err(Error::invalid(format!(
         "{name}: cannot read its file: {fault}; name a file, or - for standard input"
-    )]))
+    )))
 }

@@ -22,7 +22,6 @@ use super::view::DeviceBlock;
 use crate::{
     client::Client,
     error::Error,
-    exit::Exit,
     output::{Output, remark},
 };
 
@@ -110,16 +109,6 @@ struct Changed {
 }
 
 impl Args {
-    /// The command as the user knows it.
-    pub(super) const fn name(&self) -> &'static str {
-        match self.action {
-            Action::Request { .. } => "pvecm qdevice request",
-            Action::Setup(_) => "pvecm qdevice setup",
-            Action::Status => "pvecm qdevice status",
-            Action::Remove { .. } => "pvecm qdevice remove",
-        }
-    }
-
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
         !matches!(
@@ -131,7 +120,7 @@ impl Args {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     match &args.action {
         Action::Request { file } => request(file, client, out).await,
         Action::Setup(args) => setup(args, client, out).await,
@@ -145,11 +134,10 @@ fn service(client: &Client) -> QdeviceServiceClient<DaemonChannel> {
 }
 
 async fn create_csr(client: &Client) -> Result<CreateQdeviceCsrResponse, Error> {
-    let response = service(client).create_qdevice_csr(client.request(CreateQdeviceCsrRequest {})).await;
-    Ok(response.map_err(client.failure())?.into_inner())
+    Ok(service(client).create_qdevice_csr(client.request(CreateQdeviceCsrRequest {})).await?.into_inner())
 }
 
-async fn request(file: &Path, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn request(file: &Path, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let CreateQdeviceCsrResponse { csr, cluster_name: cluster } = create_csr(client).await?;
     fs::write(file, csr).map_err(Error::WriteOutput)?;
     let name = file.file_name().unwrap_or(file.as_os_str()).to_string_lossy().into_owned();
@@ -161,11 +149,10 @@ async fn request(file: &Path, client: &Client, out: &mut Output<'_>) -> Result<E
          pvecm qdevice setup ADDRESS --ca qnetd-cacert.crt --certificate cluster-{cluster}.crt\n",
         file.display()
     );
-    out.answer(&serde_json::json!({ "file": file, "cluster": cluster }), || text)?;
-    Ok(Exit::Success)
+    out.answer(&serde_json::json!({ "file": file, "cluster": cluster }), || text)
 }
 
-async fn setup(args: &SetupArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn setup(args: &SetupArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let call = async |certificates, dry_run| {
         let request = client.with_new_deadline().request(SetUpQdeviceRequest {
             host: args.address.clone(),
@@ -176,11 +163,7 @@ async fn setup(args: &SetupArgs, client: &Client, out: &mut Output<'_>) -> Resul
             force: args.force,
             dry_run,
         });
-        service(client)
-            .set_up_qdevice(request)
-            .await
-            .map(tonic::Response::into_inner)
-            .map_err(client.failure())
+        service(client).set_up_qdevice(request).await.map(tonic::Response::into_inner).map_err(Error::from)
     };
     // Validate first, so that a request that would be rejected changes nothing on the QNetd server.
     call(None, true).await?;
@@ -195,8 +178,7 @@ async fn setup(args: &SetupArgs, client: &Client, out: &mut Output<'_>) -> Resul
         remark("note", "'pvecm qdevice status' shows whether the QNetd server is reachable");
         format!("the QNetd server {host} has {votes} vote(s), algorithm {algorithm}\n")
     };
-    out.answer(&Changed { config_version, algorithm, votes, dry_run: args.dry_run }, || text)?;
-    Ok(Exit::Success)
+    out.answer(&Changed { config_version, algorithm, votes, dry_run: args.dry_run }, || text)
 }
 
 /// The certificates from the user's files or over ssh; `None` if this setup needs none.
@@ -220,7 +202,7 @@ async fn certificates(args: &SetupArgs, client: &Client) -> Result<Option<Certif
         _ => {
             let problem = "ca, certificate: both are required; 'pvecm qdevice request FILE' explains how to get them \
                            (or use --use_ssh or --insecure)";
-            return Err(Error::Parameters(vec![problem.to_owned()]));
+            return Err(Error::invalid(problem));
         }
     };
     Ok(Some(Certificates { ca: ca.into(), certificate: certificate.into() }))
@@ -230,24 +212,22 @@ fn read_input(path: &Path) -> Result<Vec<u8>, Error> {
     fs::read(path).map_err(|source| Error::ReadInput { path: path.to_owned(), source })
 }
 
-async fn status(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn status(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let votes = super::view::quorum_status(client).await?;
     let device = votes.device.as_ref().map(DeviceBlock::new);
     out.answer(&device, || match &device {
         None => "no quorum device is configured\n".to_owned(),
         Some(device) => device.text(),
-    })?;
-    Ok(Exit::Success)
+    })
 }
 
-async fn remove(dry_run: bool, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+async fn remove(dry_run: bool, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let response = service(client).remove_qdevice(client.request(RemoveQdeviceRequest { dry_run })).await;
-    let config_version = response.map_err(client.failure())?.into_inner().config_version;
+    let config_version = response?.into_inner().config_version;
     let text = if dry_run {
         "nothing was changed. The quorum device would be removed\n"
     } else {
         "the quorum device was removed\n"
     };
-    out.answer(&Changed { config_version, algorithm: String::new(), votes: 0, dry_run }, || text.to_owned())?;
-    Ok(Exit::Success)
+    out.answer(&Changed { config_version, algorithm: String::new(), votes: 0, dry_run }, || text.to_owned())
 }

@@ -20,9 +20,8 @@ const SCRIPT: &str = "set -e; d=/etc/corosync/qnetd/nssdb; \
 
 /// Has a request signed; returns the CA's certificate and the cluster's.
 pub(super) fn sign(address: &str, cluster: &str, request: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Error> {
-    let failed = |why: String| {
-        Error::Parameters(vec![format!("use_ssh: {why}; without ssh: 'pvecm qdevice request'")])
-    };
+    let failed =
+        |why: String| Error::invalid(format!("use_ssh: {why}; without ssh: 'pvecm qdevice request'"));
     if address.starts_with('-') {
         return Err(failed(format!("invalid address '{address}'")));
     }

@@ -77,7 +77,7 @@ impl Register {
         let query = api::GetAcmeDirectoryRequest { directory: directory.clone() };
         let query = deadline(query, client.timeout_or(DIRECTORY_TIMEOUT));
         let metadata = AcmeServiceClient::new(client.channel()).get_acme_directory(query).await;
-        let mut terms = metadata.map_err(client.failure())?.into_inner().terms_of_service;
+        let mut terms = metadata?.into_inner().terms_of_service;
         if !terms.is_empty() && !self.accept_tos {
             match ask(&format!("Terms of service: {}\nAccept them? [y/N] ", printable(&terms))) {
                 Ok(answer) if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) => {}
@@ -116,7 +116,7 @@ impl Action {
             Self::List => {
                 let accounts = list(client, String::new()).await?;
                 let names = || accounts.iter().map(|it| it.name.clone() + "\n").collect();
-                Ok(out.answer(&accounts.iter().map(document).collect::<Value>(), names)?)
+                out.answer(&accounts.iter().map(document).collect::<Value>(), names)
             }
             Self::Info { name } => {
                 let account = list(client, name).await?.pop().unwrap_or_default();
@@ -129,7 +129,7 @@ impl Action {
                     ("Status:", &account.status),
                 ];
                 let rows = rows.map(|(label, value)| vec![label.to_owned(), printable(value).into_owned()]);
-                Ok(out.answer(&document(&account), || columns(&rows))?)
+                out.answer(&document(&account), || columns(&rows))
             }
         }
     }
@@ -138,7 +138,7 @@ impl Action {
 async fn list(client: &Client, name: String) -> Result<Vec<api::AcmeAccount>, Error> {
     let request = client.request(api::ListAcmeAccountsRequest { name });
     let response = AcmeServiceClient::new(client.channel()).list_acme_accounts(request).await;
-    let accounts = response.map_err(client.failure())?.into_inner().accounts;
+    let accounts = response?.into_inner().accounts;
     accounts.iter().filter(|it| !it.problem.is_empty()).for_each(|it| remark("warning", &it.problem));
     Ok(accounts)
 }

@@ -101,8 +101,8 @@ impl Action {
             Self::Config { id } => return show(client, id, None, out).await,
             Self::Remove { id } => {
                 let request = client.request(api::DeleteAcmePluginRequest { id });
-                service.delete_acme_plugin(request).await.map_err(client.failure())?;
-                return Ok(out.answer(&json!({}), String::new)?);
+                service.delete_acme_plugin(request).await?;
+                return out.answer(&json!({}), String::new);
             }
             Self::Add { kind, settings } => {
                 api::SetAcmePluginRequest { r#type: kind, ..settings.request(Vec::new())? }
@@ -111,9 +111,9 @@ impl Action {
                 api::SetAcmePluginRequest { digest: digest.unwrap_or_default(), ..settings.request(delete)? }
             }
         };
-        let response = service.set_acme_plugin(client.request(request)).await.map_err(client.failure())?;
+        let response = service.set_acme_plugin(client.request(request)).await?;
         response.into_inner().plugin.iter().for_each(warn);
-        Ok(out.answer(&json!({}), String::new)?)
+        out.answer(&json!({}), String::new)
     }
 }
 
@@ -130,8 +130,7 @@ fn warn(plugin: &api::AcmePlugin) {
 async fn show(client: &Client, id: String, kind: Option<String>, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(api::ListAcmePluginsRequest { id: id.clone() });
     let response = AcmeServiceClient::new(client.channel()).list_acme_plugins(request).await;
-    let api::ListAcmePluginsResponse { plugins, digest, .. } =
-        response.map_err(client.failure())?.into_inner();
+    let api::ListAcmePluginsResponse { plugins, digest, .. } = response?.into_inner();
     let header = ["plugin", "type", "data"].into_iter().chain(PUBLIC_KEYS).map(str::to_uppercase);
     let (mut rows, mut documents) = (vec![header.collect()], Vec::new());
     for plugin in plugins.iter().filter(|it| kind.as_ref().is_none_or(|only| *only == it.r#type)) {
@@ -145,5 +144,5 @@ async fn show(client: &Client, id: String, kind: Option<String>, out: &mut Outpu
         documents.push(document);
     }
     let documents = Value::from(documents);
-    Ok(out.answer(if id.is_empty() { &documents } else { &documents[0] }, || columns(&rows))?)
+    out.answer(if id.is_empty() { &documents } else { &documents[0] }, || columns(&rows))
 }

@@ -148,7 +148,7 @@ impl Scope {
             ));
         }
         let request = client.request(EditNetworkRequest { edits: vec![edit], digest: String::new() });
-        let pending = service(client).edit_network(request).await.map_err(client.failure())?.into_inner();
+        let pending = service(client).edit_network(request).await?.into_inner();
         show::pending(&pending.diff, &pending.digest, &pending.problems, out)?;
         if !pending.diff.is_empty() {
             remark("note", show::PENDING);

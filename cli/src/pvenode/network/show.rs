@@ -88,9 +88,9 @@ pub(super) fn interface(
     lines.extend([("state", state(it)), ("current MAC address", &it.mac_address)]);
     lines.extend(it.active_addresses.iter().map(|address| ("current address", &**address)));
     lines.retain(|(_, value)| !value.is_empty());
-    Ok(out.answer(&document(it), || {
+    out.answer(&document(it), || {
         lines.iter().map(|(key, value)| format!("{key}: {}\n", printable(value))).collect()
-    })?)
+    })
 }
 
 pub(super) fn pending(

@@ -57,7 +57,7 @@ impl Options {
             accepted_guests: Vec::new(),
         };
         let response = service(client).apply_network(deadline(request, client.timeout_or(CHECKS))).await;
-        let started = response.map_err(client.failure())?.into_inner();
+        let started = response?.into_inner();
         let plan = NodeNetworkPlan { node: String::new(), diff: started.diff, warnings: started.warnings };
         finish(client, &started.procedure_id, &[plan], out).await
     }
@@ -76,7 +76,7 @@ impl Options {
         };
         let response =
             service(client).apply_cluster_network(deadline(request, client.timeout_or(CHECKS))).await;
-        let started = response.map_err(client.failure())?.into_inner();
+        let started = response?.into_inner();
         finish(client, &started.procedure_id, &started.plans, out).await
     }
 }
@@ -107,7 +107,7 @@ async fn finish(
             format!("changed the network of {}\n", changed.join(", "))
         }
     };
-    Ok(out.answer(&document, text)?)
+    out.answer(&document, text)
 }
 
 async fn follow(client: &Client, id: &str) -> Result<NetworkApplyResult, Error> {
@@ -147,7 +147,7 @@ async fn prompt(client: &Client, id: &str, mut trials: UnboundedReceiver<Network
                 };
                 match result {
                     Ok(()) => open = None,
-                    Err(error) => remark("warning", &error.to_string()),
+                    Err(error) => remark("warning", &client.explain(error).to_string()),
                 }
             }
             trial = trials.recv() => {
@@ -178,5 +178,6 @@ pub(super) async fn confirm(client: &Client, trial: &NetworkTrial) -> Result<(),
     let request = client
         .with_new_deadline()
         .request(ConfirmNetworkRequest { procedure_id: trial.procedure_id.clone() });
-    NetworkServiceClient::new(channel).confirm_network(request).await.map(drop).map_err(client.failure())
+    NetworkServiceClient::new(channel).confirm_network(request).await?;
+    Ok(())
 }

@@ -152,7 +152,11 @@ fn cluster() -> tempfile::TempDir {
 
 fn doctor(source: &Path) -> Result<(Exit, String), Error> {
     let mut printed = Vec::new();
-    let exit = run(source, &mut Output::new(Format::Text, &mut printed))?;
+    let exit = match run(source, &mut Output::new(Format::Text, &mut printed)) {
+        Ok(()) => Exit::Success,
+        Err(Error::Reported(exit)) => exit,
+        Err(error) => return Err(error),
+    };
     Ok((exit, String::from_utf8(printed).unwrap()))
 }
 
