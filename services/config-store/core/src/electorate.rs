@@ -96,6 +96,19 @@ impl Electorates {
         self.0.iter().filter(move |(epoch, _)| *epoch >= first)
     }
 
+    /// The voters of epoch `first` and of all later ones, from replicas' highest promises and electorates; `None` if the electorate
+    /// of `first` or of such a promise was not recorded.
+    pub(crate) fn voters_since<'a>(
+        first: Epoch,
+        replicas: impl Iterator<Item = (Epoch, &'a Self)> + Clone,
+    ) -> Option<BTreeSet<NodeId>> {
+        let known = || replicas.clone().flat_map(|(_, electorates)| electorates.since(first));
+        let is_known = |epoch: Epoch| known().any(|(other, _)| *other == epoch);
+        let is_complete =
+            is_known(first) && replicas.clone().all(|(promised, _)| is_known(promised.max(first)));
+        is_complete.then(|| known().flat_map(|(_, electorate)| electorate.votes.keys().copied()).collect())
+    }
+
     /// Encodes them as the last field of a value; an empty list takes no bytes.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         for (epoch, electorate) in &self.0 {

@@ -57,7 +57,7 @@
 //!
 //! - An acknowledged write is on disk at a majority, in an epoch that this majority has on disk, so every
 //!   later quorate history contains it (`replica/update.rs`, `epoch.rs`). With a QDevice, a ring that may
-//!   have missed writes waits (`replica/witness.rs`). An override or `two_node` can fork the history: `fork.rs`
+//!   have missed writes waits (`replica/verdict/`). An override or `two_node` can fork the history: `fork.rs`
 //!   chooses the side that continues, and the other becomes a conflict copy (`conflict.rs`).
 //! - A request gets one reply: success, rejection, "nothing was sent", or "unknown" (`request.rs`). A
 //!   request id is performed at most once within the last [`LOG_WINDOW`] versions (`log.rs`).

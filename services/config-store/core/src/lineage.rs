@@ -2,7 +2,7 @@
 //!
 //! See `services/config-store/core/README.md`, "Two histories".
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_types::NodeId;
@@ -179,18 +179,22 @@ impl Lineage {
         self
     }
 
-    /// Records the members of the epoch that begins with the winner's state `target`. A lineage without an origin starts there.
-    pub(crate) fn anchor(
-        &mut self,
+    /// The lineage of the epoch that these `states` begin with the winner's state `target`. It records their overrides, and where
+    /// each of the `members` has this history. A lineage without an origin starts there.
+    pub(crate) fn of_epoch(
+        self,
+        epoch: Epoch,
         target: &MemberState,
-        participants: &BTreeSet<NodeId>,
+        states: &BTreeMap<NodeId, MemberState>,
         members: &[NodeId],
-    ) {
-        self.anchors.begin(&target.epochs, target.version, participants, members);
-        if self.origin.is_none() {
-            let digest = u64::from_le_bytes(std::array::from_fn(|index| target.chain[index]));
-            self.origin = Some((target.version, digest));
-        }
+    ) -> Self {
+        let reports = states.values().filter_map(|state| state.report.as_deref());
+        let next = self.begin(epoch, target.version, reports.clone());
+        let mut next = next.with_local_override(epoch, target.version, target.report.as_deref(), reports);
+        next.anchors.begin(&target.epochs, target.version, &states.keys().copied().collect(), members);
+        let digest = u64::from_le_bytes(std::array::from_fn(|index| target.chain[index]));
+        next.origin.get_or_insert((target.version, digest));
+        next
     }
 
     /// The stored form, for a replica in `epoch`.

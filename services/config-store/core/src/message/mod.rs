@@ -68,6 +68,13 @@ pub struct MemberState {
     pub report: Option<Box<Report>>,
 }
 
+impl MemberState {
+    /// Whether this replica has never been in an epoch, or has lost the record of it.
+    pub(crate) fn is_blank(&self) -> bool {
+        (self.epoch, self.promised) == (Epoch::LOCAL, Epoch::LOCAL)
+    }
+}
+
 /// The kind of transfer that a piece belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StreamKind {

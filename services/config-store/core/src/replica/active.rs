@@ -29,7 +29,7 @@ impl Replica {
     /// Handles a message of the current epoch, and drops those of any other.
     pub(super) fn epoch_message(&mut self, now: Instant, from: NodeId, incarnation: u64, message: Message) {
         let current = match &mut self.phase {
-            Phase::Active(active) => active.epoch,
+            Phase::Active(_) => self.epoch(),
             Phase::Learning(learner) => return learner.record(from, message),
             _ => return self.stats.operations_of_other_epochs += 1,
         };
@@ -74,7 +74,7 @@ impl Replica {
             Ok(_) => return self.handle_undecodable(now, from, "the origin differs from the sender"),
             Err(error) => return self.handle_undecodable(now, from, &error.to_string()),
         };
-        let (epoch, touched) = (self.active().epoch, self.touch_to_confirm(&envelope));
+        let (epoch, touched) = (self.epoch(), self.touch_to_confirm(&envelope));
         let (request, result) = (envelope.request, self.perform(now, epoch, envelope, &head));
         let (version, checksum) = (self.tree.version(), self.tree.checksum());
         let position = self.active().ledger.advance(version, checksum);
@@ -85,6 +85,11 @@ impl Replica {
             self.requests.record(request, position, result);
         }
         self.count_early_hints();
+    }
+
+    /// The result of a request that changes nothing.
+    pub(super) fn unchanged(&self) -> Applied {
+        Applied { version: self.tree.version(), epoch: self.epoch(), inode: 0 }
     }
 
     /// Applies an operation as the next version, unless its request ID is already in the log.
@@ -130,13 +135,13 @@ impl Replica {
         )?;
         let records = Record::of(epoch, self.log.chain(), envelope, head, &steps);
         let Some(applied) = records.last().map(Applied::of) else {
-            return Ok(Applied { version: self.tree.version(), epoch: self.epoch, inode: 0 });
+            return Ok(self.unchanged());
         };
         if records.iter().any(|record| record.change.path.as_str() == COROSYNC_CONF) {
             self.report_next_in_order();
         }
-        self.uncommitted.performed(&self.tree, &steps);
-        self.epoch = epoch;
+        self.commits.performed(&self.tree, &steps);
+        self.promises.set_epoch(epoch);
         if self.epochs.note(epoch, records[0].version()) {
             self.builder.put_epochs(&self.epochs);
         }
@@ -153,13 +158,18 @@ impl Replica {
         Ok(applied)
     }
 
+    /// Counts a tree that differs from another node's despite an equal history, and notifies the driver.
+    pub(super) fn report_divergence(&mut self, node: NodeId, version: u64) {
+        self.stats.divergences += 1;
+        self.outputs.push_back(Output::DivergenceDetected { node, version });
+    }
+
     /// Requests a round, once per epoch.
     pub(super) fn diverged(&mut self, from: NodeId, version: u64) {
         let first = !std::mem::replace(&mut self.active().sync_requested, true);
         if first {
             tracing::error!(node = %self.settings.node, other = %from, version, "replicas diverged");
-            self.stats.divergences += 1;
-            self.outputs.push_back(Output::DivergenceDetected { node: from, version });
+            self.report_divergence(from, version);
             self.send_control(Message::SyncRequest);
         }
     }
@@ -177,8 +187,8 @@ impl Replica {
     pub(super) fn send_requests(&mut self, now: Instant) {
         match &self.phase {
             Phase::Local(_) => self.perform_local(now),
-            Phase::Active(active) if self.state == State::Synced => {
-                let epoch = active.epoch;
+            Phase::Active(_) if self.state == State::Synced => {
+                let epoch = self.epoch();
                 while self.outbox.has_room()
                     && let Some(kind) = self.requests.send_next()
                 {
@@ -224,9 +234,7 @@ impl Replica {
                     let head = envelope.encode_head();
                     self.perform(now, Epoch::LOCAL, envelope, &head)
                 }
-                RequestKind::Barrier(_) => {
-                    Ok(Applied { version: self.tree.version(), epoch: self.epoch, inode: 0 })
-                }
+                RequestKind::Barrier(_) => Ok(self.unchanged()),
             };
             let (version, checksum) = (self.tree.version(), self.tree.checksum());
             if let Phase::Local(ledger) = &mut self.phase {
@@ -242,7 +250,7 @@ impl Replica {
     /// A replica that has lost quorum within the ring sends no responses, but still commits and publishes by its last quorate
     /// view. The change may be the corosync.conf that restores quorum, such as a new node's first votes.
     pub(super) fn commit(&mut self) {
-        self.commit_with((!self.is_disk_stalled()).then_some(self.settings.node));
+        self.commit_with((!self.disk.is_stalled()).then_some(self.settings.node));
     }
 
     /// Publishes committed changes without waiting for the local disk. This node may have no next epoch: the change may be
@@ -253,12 +261,8 @@ impl Replica {
 
     fn commit_with(&mut self, also: Option<NodeId>) {
         let quorate = self.may_start();
-        let ring = self.group.as_ref().filter(|group| group.settled).map(|group| group.ring);
-        let view = if quorate {
-            self.reduced.as_ref().or(self.group_view.as_ref())
-        } else {
-            self.quorate_view.as_ref()
-        };
+        let ring = self.settled_ring();
+        let view = if quorate { self.votes.counted() } else { self.votes.last_writable() };
         let view = view.filter(|view| Some(view.ring) == ring);
         let (ledger, may_reply) = match (&mut self.phase, view) {
             (Phase::Local(ledger), _) => (ledger, true),
@@ -276,23 +280,11 @@ impl Replica {
         self.advance_committed(version);
         self.store_first_commit();
         if may_reply {
-            let (log, stored) = (&self.log, self.unproven_after(self.stored_commit));
+            let (log, stored) = (&self.log, self.unproven_after(self.disk.stored_commit()));
             let is_held = |id: &RequestId| stored.is_some_and(|stored| is_user_write_after(log, id, stored));
             let replies = self.requests.commit(position, is_held);
             self.reply_all(replies);
             self.send_confirmations(position);
-        }
-    }
-
-    fn advance_committed(&mut self, version: u64) {
-        if version <= self.committed {
-            return;
-        }
-        let from = std::mem::replace(&mut self.committed, version);
-        self.publish_committed();
-        match self.log.changes(from, version) {
-            Ok(changes) => self.outputs.push_back(Output::Changed(changes)),
-            Err(_) => self.outputs.push_back(Output::WatchReset { version }),
         }
     }
 }

@@ -83,15 +83,10 @@ impl Replica {
     /// The goal of the current round.
     fn goal(&mut self) -> Result<Goal, AdoptError> {
         let version = self.tree.version();
-        let Update { target, catch_up, diverged, .. } = self.update()?;
-        let common = if let CatchUp::Index { common } = catch_up { *common } else { version };
-        Ok(Goal {
-            checksum: target.checksum,
-            chain: target.chain,
-            common,
-            diverged: *diverged,
-            continues_log: false,
-        })
+        let update = self.update()?;
+        let common = if let CatchUp::Index { common } = update.catch_up { common } else { version };
+        let (checksum, chain) = (update.target().checksum, update.target().chain);
+        Ok(Goal { checksum, chain, common, diverged: update.diverged, continues_log: false })
     }
 
     pub(super) fn request_index(&mut self, all: bool) {
@@ -194,7 +189,7 @@ impl Replica {
         }
         let header = ConflictHeader {
             number: self.conflicts,
-            epoch: self.epoch,
+            epoch: self.epoch(),
             version,
             common,
             winner_epoch: adoption.history.epoch,
@@ -203,18 +198,16 @@ impl Replica {
         let replaced = [adoption.changed.as_slice(), adoption.removed.as_slice()].concat();
         let also = if diverged { replaced.as_slice() } else { &[] };
         let has_user_changes = self.lineage.last_user_change > common || self.lineage.version != version;
-        let may_matter = has_user_changes && self.committed.max(self.loaded_version) > common;
+        let may_matter = has_user_changes && self.commits.may_have_acknowledged_after(common);
         let items = conflict::items(&header, also, &self.tree, &self.log, &adoption.tree, may_matter);
         self.stats.conflicts_to_review += u64::from(items.last() != Some(&conflict::ConflictItem::Harmless));
         let paths = conflict::keep(&mut self.builder, header.number, items);
-        self.loaded_version = self.loaded_version.min(common);
         self.conflicts += 1;
         self.stats.conflicts_kept += 1;
         tracing::warn!(node = %self.settings.node, version, common, entries = paths.len(), "conflict copy kept");
         self.outputs.push_back(Output::ConflictKept { header, paths });
-        if self.committed > common {
-            self.committed = adoption.tree.version();
-            self.outputs.push_back(Output::WatchReset { version: self.committed });
+        if self.commits.discard_after(common, adoption.tree.version()) {
+            self.outputs.push_back(Output::WatchReset { version: self.committed() });
         }
     }
 
@@ -247,12 +240,12 @@ impl Replica {
         self.builder.touch_meta();
         let (from, version) = (self.tree.version(), tree.version());
         self.tree = tree;
-        self.uncommitted.replaced(&self.tree, changed.iter().chain(&removed).copied());
+        self.commits.replaced(&self.tree, changed.iter().chain(&removed).copied());
         self.lock_ages.forget_all();
         self.publish_committed();
         self.log = log;
         self.epochs = history.epochs;
-        self.epoch = history.epoch;
+        self.promises.set_epoch(history.epoch);
         self.outputs.push_back(Output::Adopted { from, version, changed, removed });
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use quorate_types::RingId;
 
 use super::{Replica, phase::Phase};
-use crate::{io::Output, operation::RequestId, request::Applied};
+use crate::{io::Output, operation::RequestId};
 
 /// After a confirmation that took less than this, only one is in flight at a time, so that more reads share a token rotation.
 /// Otherwise two are, which can save a read the time of a rotation.
@@ -87,13 +87,12 @@ impl Replica {
 
     /// Handles the confirmation that `ring` was intact after request `number`.
     pub(super) fn confirmed(&mut self, now: Instant, ring: RingId, number: u64) {
-        let is_current = self.group.as_ref().is_some_and(|group| group.settled && group.ring == ring);
         let Phase::Active(active) = &self.phase else { return };
-        if !is_current {
+        if self.settled_ring() != Some(ring) {
             return;
         }
         let position = active.ledger.position();
-        let applied = Applied { version: self.tree.version(), epoch: self.epoch, inode: 0 };
+        let applied = self.unchanged();
         while let Some(barriers) = self.barriers.pop_confirmed(now, number) {
             for barrier in barriers {
                 self.stats.barriers += 1;

@@ -1,10 +1,14 @@
-//! Far-behind replicas whose transfer blocks every write give up their votes, if the others can then continue (`reduced.rs`).
+//! Far-behind replicas whose transfer blocks every write give up their votes, if the others can then continue as a reduced group.
 //! See `services/config-store/core/README.md`, "Demotion".
 //!
 //! For all rules, a demotion is the replica's departure from the group, and its promotion is its return. The only difference is
 //! that it still receives the group's messages, so that it can be a learner. When it leaves affects availability only.
 
-use std::{collections::BTreeMap, iter, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    iter,
+    time::Instant,
+};
 
 use quorate_types::NodeId;
 
@@ -29,6 +33,29 @@ pub(super) struct Demotions {
     abandoned: Option<RoundId>,
     /// The highest epoch of an abandoned round. It exceeds all epochs and promises of the demoted replicas.
     skipped: Epoch,
+}
+
+/// When this replica may request its own demotion.
+#[derive(Debug, Default)]
+pub(super) struct OwnDemotion {
+    /// It was demoted, and neither an epoch nor a group change has followed. Another demotion would be as useless.
+    is_spent: bool,
+    /// The first round that may have ended in a demotion, since this replica last had a winner's state.
+    behind_since: Option<Instant>,
+}
+
+impl OwnDemotion {
+    pub(super) fn allow(&mut self) {
+        self.is_spent = false;
+    }
+
+    pub(super) fn note_behind(&mut self, now: Instant) {
+        self.behind_since.get_or_insert(now);
+    }
+
+    pub(super) fn note_caught_up(&mut self) {
+        self.behind_since = None;
+    }
 }
 
 impl Group {
@@ -78,8 +105,8 @@ impl Replica {
         // The survivors may promise where its last acknowledgement is delivered.
         let is_finishing = update.done || (update.adoption.is_some() && window.is_pending(me));
         // With a QDevice, a witness has missed no epoch. Under `two_node`, it may have lost a split.
-        let has_missed_nothing = self.device.is_some() && self.has_kept_vote();
-        (self.may_demote && !is_finishing && !has_missed_nothing && !survivors.contains(&me))
+        let has_missed_nothing = self.votes.device().is_some() && self.votes.has_kept_vote();
+        (!self.demotion.is_spent && !is_finishing && !has_missed_nothing && !survivors.contains(&me))
             .then_some(update)
     }
 
@@ -87,7 +114,7 @@ impl Replica {
     pub(super) fn demotion_deadline(&self) -> Option<Instant> {
         let started = self.blocked_round()?.timer.started;
         // Without a view, only the others' silence shows that they could continue.
-        let since = self.behind_since.filter(|_| self.has_quorate_view()).unwrap_or(started);
+        let since = self.demotion.behind_since.filter(|_| self.has_quorate_view()).unwrap_or(started);
         Some(since + self.settings.transfer_wait)
     }
 
@@ -104,11 +131,16 @@ impl Replica {
     }
 
     /// At a blank replica whose vote stops a round (rule 7). Returns whether it leaves the round to the others.
-    pub(super) fn demote_if_blank(&mut self, exchange: &Exchange, epoch: Epoch) -> bool {
+    pub(super) fn demote_if_blank(
+        &mut self,
+        exchange: &Exchange,
+        epoch: Epoch,
+        blanks: &BTreeSet<NodeId>,
+    ) -> bool {
         let Exchange { round, states, proposal, .. } = exchange;
-        let others = states.keys().copied().filter(|node| !self.wiped_nodes.contains(node)).collect();
-        let is_useful = self.may_demote
-            && self.wiped_nodes.contains(&self.settings.node)
+        let others = states.keys().copied().filter(|node| !blanks.contains(node)).collect();
+        let is_useful = !self.demotion.is_spent
+            && blanks.contains(&self.settings.node)
             && self.is_full_round(states)
             && self.could_continue(states, &others);
         if is_useful {
@@ -122,10 +154,10 @@ impl Replica {
     fn request_demotion(&mut self, round: RoundId, epoch: Epoch, has_proposal: bool) {
         // The loser of a split is the whole electorate of its own epoch. From now on, it must wait for the others too.
         if let Some(electorate) = self.device_electorate().filter(|_| !has_proposal) {
-            self.electorates.promise(iter::empty(), self.epoch, (epoch, electorate));
+            self.promises.expect(epoch, electorate, self.epoch(), iter::empty());
             self.builder.touch_meta();
         }
-        self.synced_tenure = None;
+        self.votes.end_witness();
         self.send_control(Message::Demote { round, epoch });
         self.enter(Phase::Excluded(None), Reason::LeftOut);
         // The request is delivered, or another round or group precedes it. Each of these sets the timer.
@@ -144,8 +176,8 @@ impl Replica {
         let Some(Group { ring, mut members, mut demotions, .. }) = self.group.take() else { return };
         tracing::info!(node = %self.settings.node, demoted = %node, "a member is far behind and catches up without its vote");
         if node == self.settings.node {
-            self.may_demote = false;
-            self.synced_tenure = None;
+            self.demotion.is_spent = true;
+            self.votes.end_witness();
             self.stats.demotions += 1;
         }
         members.retain(|member| *member != node);
@@ -172,7 +204,7 @@ impl Replica {
         if node == self.settings.node {
             self.join_epoch(now);
         }
-        self.share_override([node]);
+        self.overriding.share(self.votes.of_group(), [node]);
         self.readmit(now, |demoted| demoted == node);
     }
 

@@ -25,14 +25,40 @@ pub(super) struct Levels {
     /// The level of the last epoch that this process began.
     agreed: Option<Level>,
     /// The last announcement of each node, including nodes that have gone offline since.
-    pub(super) announced: BTreeMap<NodeId, Announcement>,
+    announced: BTreeMap<NodeId, Announcement>,
     /// The members that have announced less than [`Level::FLOOR`] since the group last changed.
-    pub(super) outdated: BTreeSet<NodeId>,
+    outdated: BTreeSet<NodeId>,
+    /// The members that have used an unknown message format since the group last changed, with that format.
+    incompatible: BTreeMap<NodeId, u64>,
     /// Configured nodes and ring members in the last quorum view; empty before the first one.
     nodes: BTreeSet<NodeId>,
 }
 
 impl Levels {
+    pub(super) fn note_announcement(&mut self, node: NodeId, announcement: Announcement) {
+        assert!(announcement.supported >= Level::FLOOR, "an outdated member takes part in no round");
+        self.announced.insert(node, announcement);
+    }
+
+    /// Rejects a member whose announcement is below the floor.
+    pub(super) fn reject_outdated(&mut self, node: NodeId) {
+        self.announced.remove(&node);
+        if self.outdated.insert(node) {
+            tracing::error!(%node, "a member runs release 0.2.0 or earlier, and is rejected; upgrade it to 0.2.1 first");
+        }
+    }
+
+    /// Notes a member's unknown message format, and returns whether that is news.
+    pub(super) fn note_incompatible(&mut self, node: NodeId, format: u64) -> bool {
+        self.incompatible.insert(node, format) != Some(format)
+    }
+
+    /// Forgets the rejected members, which may have been upgraded.
+    pub(super) fn note_group_change(&mut self) {
+        self.outdated.clear();
+        self.incompatible.clear();
+    }
+
     fn supported_by(&self, node: NodeId) -> Level {
         self.announced.get(&node).map_or(Level::FLOOR, |announcement| announcement.supported)
     }
@@ -73,20 +99,16 @@ impl Replica {
         &self.levels.outdated
     }
 
-    /// Rejects a member whose announcement is below the floor.
-    pub(super) fn reject_outdated(&mut self, node: NodeId) {
-        self.levels.announced.remove(&node);
-        if self.levels.outdated.insert(node) {
-            tracing::error!(%node, "a member runs release 0.2.0 or earlier, and is rejected; upgrade it to 0.2.1 first");
-        }
+    /// Members that run an incompatible release, each with its message format.
+    #[must_use]
+    pub fn incompatible(&self) -> &BTreeMap<NodeId, u64> {
+        &self.levels.incompatible
     }
 
     /// The nodes that may keep the cluster below [`Replica::local_level`]: they run an older release, or are offline.
     #[must_use]
     pub fn level_holdouts(&self) -> Vec<NodeId> {
-        let (Phase::Active(_), Some((_, participants))) = (&self.phase, &self.begun) else {
-            return Vec::new();
-        };
+        let Some(participants) = self.participants() else { return Vec::new() };
         if self.cluster_level() >= self.settings.level {
             return Vec::new();
         }
@@ -108,7 +130,7 @@ impl Replica {
 
     /// Takes the node list from the quorum view.
     pub(super) fn update_level_nodes(&mut self) {
-        let Some(view) = &self.view else { return };
+        let Some(view) = self.votes.last() else { return };
         let nodes: BTreeSet<NodeId> = view.votes.keys().chain(&view.absent).copied().collect();
         // The id of a removed node may be reused by a node with an older release.
         let members = self.group.as_ref().map_or(&[][..], |group| &group.members);
@@ -118,7 +140,7 @@ impl Replica {
 
     /// Starts a round if adding or removing an offline node has outdated this replica's announcement.
     pub(super) fn follow_level(&mut self, now: Instant) {
-        let (Phase::Active(_), Some((_, participants))) = (&self.phase, &self.begun) else { return };
+        let Some(participants) = self.participants() else { return };
         let announced = self.levels.announced.get(&self.settings.node).and_then(|own| own.limit);
         if announced.is_some()
             && participants.contains(&self.settings.node)

@@ -10,26 +10,29 @@
 //!      +----GroupLost------+------------ Members, Transitional, SyncStart ------------------------+
 //! ```
 //!
-//! - Rounds: `round.rs`, `update.rs`, `transfer_window.rs`, `phase.rs`; protocol levels: `levels.rs`.
-//! - Operations: `active.rs`; linearizable reads: `barriers.rs`; durability: `storing.rs`, `reports.rs`.
-//! - Electorates and the QDevice: `succession.rs`, `witness.rs`; the lineage: `reporting.rs`.
+//! - Whether a round may proceed: `verdict/`, called from `deciding.rs`, on the facts in `votes.rs`, `promises.rs` and `overriding.rs`.
+//! - Rounds: `round.rs`, `update.rs`, `adopt.rs`, `transfer_window.rs`, `pacing.rs`, `phase.rs`; protocol levels: `levels.rs`; the lineage: `reporting.rs`.
+//! - Operations: `active.rs`, `commits.rs`; linearizable reads: `barriers.rs`; durability: `storing.rs`, `reports.rs`.
 //! - Slow members: `stragglers.rs`, `observer.rs`, `learner/`, `snapshots.rs`, `staging.rs`, `touch.rs`, `confirming.rs`.
-//! - Members without a replica: `reduced.rs`, `overriding.rs`; becoming one for a hung disk: `withdrawal.rs`, or for a long transfer: `demotion.rs`.
-//! - Leaving a cluster: `separated.rs`.
+//! - Leaving the group for a hung disk: `withdrawal.rs`, or for a long transfer: `demotion.rs`. Leaving a cluster: `separated.rs`.
+//!
+//! Each part of [`Replica`] is defined in the file that has its rules, and its fields are private to that file.
 
 mod active;
 mod adopt;
 mod barriers;
-mod blank;
+mod commits;
 mod confirming;
+mod deciding;
 mod demotion;
 mod learner;
 mod levels;
 mod locks;
 mod observer;
 mod overriding;
+mod pacing;
 mod phase;
-mod reduced;
+mod promises;
 mod reporting;
 mod reports;
 mod round;
@@ -38,19 +41,18 @@ mod snapshots;
 mod staging;
 mod storing;
 mod stragglers;
-mod succession;
 mod touch;
 mod transfer_window;
-mod uncommitted;
 mod update;
+mod verdict;
+mod votes;
 mod withdrawal;
-mod witness;
 
 pub use locks::LOCK_LIFETIME;
 pub use reports::{ORDERED_REPORT_DELAY, ORDERED_REPORT_DELAY_MAX};
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     time::{Duration, Instant},
 };
 
@@ -59,34 +61,40 @@ use quorate_types::{NodeId, RingId};
 
 use self::{
     barriers::Barriers,
+    commits::Commits,
+    deciding::Blockers,
+    demotion::OwnDemotion,
     levels::Levels,
     locks::LockAges,
+    overriding::Overriding,
+    pacing::Pacing,
     phase::{Group, Phase},
-    reporting::{LocalEdit, Reported},
+    promises::Promises,
+    reporting::Reporting,
+    round::Contacts,
     staging::Staging,
-    storing::InFlight,
+    storing::Disk,
     touch::Touches,
-    uncommitted::Uncommitted,
+    update::LastEpoch,
+    votes::Votes,
     withdrawal::Withdrawal,
-    witness::Tenure,
 };
 use crate::{
     ack::Ledger,
-    batch::{BatchBuilder, BatchId, Meta, Space},
+    batch::{BatchBuilder, Meta, Space},
     confirmation::Confirmation,
-    electorate::Electorates,
     epoch::{Epoch, Epochs},
     history::{History, HistoryLimits},
     io::{Input, Output, Reason, State},
     level::{Announcement, Level},
-    lineage::{Lineage, Report},
+    lineage::Lineage,
     load::Image,
     log::{Change, Compacted, Log},
-    message::{MESSAGE_FORMAT, Message, RoundId, Signed},
+    message::{MESSAGE_FORMAT, Message, Signed},
     operation::{Envelope, RequestId},
     outbox::Outbox,
     path::ConfigPath,
-    quorum::{DeviceView, QuorumView, Shortfall, TwoNodeView},
+    quorum::QuorumView,
     request::{Handle, OperationRequest, RequestError, RequestKind, Requests},
     stats::Stats,
     tree::Tree,
@@ -146,105 +154,48 @@ impl Settings {
 #[derive(Debug)]
 pub struct Replica {
     settings: Settings,
+
+    // The stored state.
     tree: Tree,
     log: Log,
     epochs: Epochs,
-    epoch: Epoch,
-    /// The last epoch that this process began, and its participants.
-    begun: Option<(Epoch, BTreeSet<NodeId>)>,
-    /// The possible members of that epoch: its participants and late entrants.
-    epoch_members: BTreeSet<NodeId>,
-    promised: Epoch,
-    electorates: Electorates,
+    promises: Promises,
     lineage: Lineage,
-    /// The epoch and the committed version of the last lineage that this process has stored.
-    stored_commit: (Epoch, u64),
-    /// Reports whose `State` message has not been delivered yet.
-    pending_reports: BTreeMap<NodeId, (RoundId, Box<Report>)>,
-    reported: Reported,
-    /// The last ring in which this replica saw an operator lower the expected votes.
-    overridden_in: Option<RingId>,
-    /// The ring in which the local corosync.conf overrides the config store's, and that edit.
-    local_override: Option<(RingId, LocalEdit)>,
-    /// The ring that this replica saw gain quorum from another member's corosync.conf, until an epoch has recorded that.
-    edited_in: Option<RingId>,
-    /// The QDevice of the last view. Its rule still applies while quorumd is unreachable.
-    device: Option<DeviceView>,
-    /// The same for `two_node`.
-    two_node: Option<TwoNodeView>,
-    /// Rises with each view that follows one without quorum.
-    quorate_periods: u64,
-    /// The tenure that this replica had in its last completed round, unless it has left the group since.
-    synced_tenure: Option<Tenure>,
-    levels: Levels,
-    conflicts: u64,
-    committed: u64,
-    /// The version at startup. The stored `committed` lags, so any write up to here may have been acknowledged.
-    loaded_version: u64,
-    uncommitted: Uncommitted,
-    lock_ages: LockAges,
     history: History,
+    /// The number of the next conflict copy.
+    conflicts: u64,
+    commits: Commits,
+    staging: Staging,
+    builder: BatchBuilder,
+    disk: Disk,
+
+    // The group and its rounds.
     phase: Phase,
     group: Option<Group>,
-    view: Option<QuorumView>,
-    /// With a QDevice or `two_node`, the view plus the replicas that it lacks; otherwise the view.
-    group_view: Option<QuorumView>,
-    /// That view without the members that run no replica, if the group may continue without their votes.
-    reduced: Option<QuorumView>,
-    /// The group that wrote with lowered expected votes, while it stays quorate and no other group begins an epoch.
-    overriding_group: Option<Vec<NodeId>>,
-    /// False once a round has shown that the current replica group would not continue that group's history.
-    may_extend_override: bool,
-    withdrawal: Withdrawal,
-    /// When this replica last left the group because of its disk.
-    withdrew_at: Option<Instant>,
-    /// False from a demotion until an epoch begins or the group changes, so that a useless demotion is not repeated.
-    may_demote: bool,
-    /// The first round that may have ended in a demotion, since this replica last had a winner's state.
-    behind_since: Option<Instant>,
-    /// The last view in which this replica could write.
-    quorate_view: Option<QuorumView>,
-    rounds: u64,
-    /// Doublings of `update_timeout` since all members last began an epoch.
-    update_doublings: u32,
-    /// The exchanges that this replica has restarted since the last epoch or group change.
-    exchange_timeouts: u32,
-    delivery: round::DeliveryTime,
+    /// When this replica starts or requests the next round.
     start_at: Option<Instant>,
-    /// A round since the last group change had this replica as a participant.
-    was_invited: bool,
-    /// The members that have responded in such a round. Their later starts are for the current group.
-    responders: BTreeSet<NodeId>,
-    /// The start of the current round, or of the first in its series of narrower ones.
-    first_start: Option<Instant>,
-    /// This replica has sent a state, and with it its levels, since the last group change.
-    has_announced: bool,
-    /// The last round since the last epoch or group change left members out.
-    was_narrow: bool,
-    /// No such round was restarted with all members yet.
-    may_widen: bool,
-    staging: Staging,
-    /// Counts this learner's snapshot transfers.
-    transfers: u64,
-    address_file: Option<ConfigPath>,
+    last_epoch: Option<LastEpoch>,
     /// This replica has begun to copy another one's history, so the cluster is not new.
     has_seen_history: bool,
-    /// Blank replicas that blocked the last round (rule 7).
-    wiped_nodes: BTreeSet<NodeId>,
-    /// Absent nodes that blocked the last round (rules 8 and 10).
-    awaited_nodes: Vec<NodeId>,
-    /// Members whose messages have a format that this replica does not know.
-    incompatible: BTreeMap<NodeId, u64>,
+    votes: Votes,
+    overriding: Overriding,
+    reporting: Reporting,
+    levels: Levels,
+    contacts: Contacts,
+    pacing: Pacing,
+    blockers: Blockers,
+    demotion: OwnDemotion,
+    withdrawal: Withdrawal,
+    outbox: Outbox,
+    address_file: Option<ConfigPath>,
+
+    // The callers and the driver.
     requests: Requests,
     barriers: Barriers,
     touches: Touches,
-    outbox: Outbox,
-    builder: BatchBuilder,
-    in_flight: Option<InFlight>,
-    /// The next batch waits until the last one is committed.
-    batch_waits: bool,
-    last_batch: BatchId,
+    lock_ages: LockAges,
     outputs: VecDeque<Output>,
+    /// The state that was last announced, and the reason for the next change of it.
     state: State,
     reason: Reason,
     stats: Stats,
@@ -256,75 +207,41 @@ impl Replica {
     pub fn load(settings: Settings, image: Image) -> Self {
         let mut history = image.history;
         history.set_limits(settings.history);
-        let loaded_version = image.tree.version();
         let mut builder = BatchBuilder::default();
         image.garbage.into_iter().for_each(|key| builder.delete(Space::Content, key));
         Self {
             settings,
+            commits: Commits::loaded(image.committed, image.tree.version()),
             tree: image.tree,
             log: image.log,
             epochs: image.epochs,
-            epoch: image.epoch,
-            begun: None,
-            epoch_members: BTreeSet::new(),
-            promised: image.promised,
-            electorates: image.electorates,
+            promises: Promises::stored(image.epoch, image.promised, image.electorates),
             lineage: image.lineage,
-            stored_commit: (Epoch::LOCAL, 0),
-            pending_reports: BTreeMap::new(),
-            reported: Reported::default(),
-            overridden_in: None,
-            local_override: None,
-            edited_in: None,
-            device: None,
-            two_node: None,
-            quorate_periods: 0,
-            synced_tenure: None,
-            levels: Levels::default(),
-            conflicts: image.conflicts,
-            committed: image.committed,
-            loaded_version,
-            uncommitted: Uncommitted::default(),
-            lock_ages: LockAges::default(),
             history,
+            conflicts: image.conflicts,
+            staging: Staging::default(),
+            builder,
+            disk: Disk::default(),
             phase: Phase::Detached,
             group: None,
-            view: None,
-            group_view: None,
-            reduced: None,
-            overriding_group: None,
-            may_extend_override: true,
-            withdrawal: Withdrawal::default(),
-            withdrew_at: None,
-            may_demote: true,
-            behind_since: None,
-            quorate_view: None,
-            rounds: 0,
-            update_doublings: 0,
-            exchange_timeouts: 0,
-            delivery: round::DeliveryTime::default(),
             start_at: None,
-            was_invited: false,
-            responders: BTreeSet::new(),
-            first_start: None,
-            has_announced: false,
-            was_narrow: false,
-            may_widen: true,
-            staging: Staging::default(),
-            transfers: 0,
-            address_file: None,
+            last_epoch: None,
             has_seen_history: false,
-            wiped_nodes: BTreeSet::new(),
-            awaited_nodes: Vec::new(),
-            incompatible: BTreeMap::new(),
+            votes: Votes::default(),
+            overriding: Overriding::default(),
+            reporting: Reporting::default(),
+            levels: Levels::default(),
+            contacts: Contacts::default(),
+            pacing: Pacing::default(),
+            blockers: Blockers::default(),
+            demotion: OwnDemotion::default(),
+            withdrawal: Withdrawal::default(),
+            outbox: Outbox::new(settings.incarnation),
+            address_file: None,
             requests: Requests::default(),
             barriers: Barriers::default(),
             touches: Touches::default(),
-            outbox: Outbox::new(settings.incarnation),
-            builder,
-            in_flight: None,
-            batch_waits: false,
-            last_batch: 0,
+            lock_ages: LockAges::default(),
             outputs: VecDeque::new(),
             state: State::Alone,
             reason: Reason::Loaded,
@@ -364,7 +281,7 @@ impl Replica {
             Input::Separated => self.separated(),
             Input::LocalOverride(edit) => self.set_local_override(now, edit),
         }
-        self.update_disk_timer(now);
+        self.disk.update_timer(now);
         self.settle(now);
         if !in_burst {
             self.flush_waiting();
@@ -376,7 +293,18 @@ impl Replica {
         }
         self.expire_touches(now);
         self.report_in_order(now);
-        self.update_disk_timer(now);
+        self.disk.update_timer(now);
+        self.assert_invariants();
+    }
+
+    /// Checks what must hold between the parts after each input. A replica that breaks this must not store or acknowledge more.
+    fn assert_invariants(&self) {
+        assert_eq!(self.log.tip(), self.tree.version(), "the log ends at the tree's version");
+        let is_outside = matches!(self.phase, Phase::Detached | Phase::Local(_) | Phase::Failed);
+        assert_eq!(self.group.is_none(), is_outside, "a replica has a group exactly while it is a member");
+        if matches!(self.phase, Phase::Active(_)) {
+            assert_eq!(self.epoch(), self.promises.promised(), "a replica writes only in its promised epoch");
+        }
     }
 
     /// Returns the next output, if any.
@@ -396,7 +324,7 @@ impl Replica {
             Phase::Learning(learner) => learner.deadline(),
             _ => self.straggler_deadline(),
         };
-        let disk = [self.disk_deadline(), self.withdrawal_deadline()].into_iter().flatten().min();
+        let disk = [self.disk.deadline(), self.withdrawal_deadline()].into_iter().flatten().min();
         let unsent = self.requests.next_sync_deadline().filter(|_| self.state == State::Synchronising);
         [
             start,
@@ -428,13 +356,13 @@ impl Replica {
     /// The epoch that the replica was last in sync in.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        self.epoch
+        self.promises.epoch()
     }
 
     /// The committed version. Watchers have been notified up to it.
     #[must_use]
     pub fn committed(&self) -> u64 {
-        self.committed
+        self.commits.committed()
     }
 
     /// The log, which deduplicates retries and records the origin of each change.
@@ -454,41 +382,13 @@ impl Replica {
     /// # Errors
     /// [`Compacted`] when some of them are no longer kept.
     pub fn changes_since(&self, version: u64) -> Result<Vec<Change>, Compacted> {
-        self.log.changes(version, self.committed)
+        self.log.changes(version, self.committed())
     }
 
-    /// Checks that the group has the votes to write.
-    ///
-    /// # Errors
-    /// [`Shortfall`] with the vote counts.
-    pub fn check_quorum(&self) -> Result<(), Shortfall> {
-        match (&self.group, self.counted_view()) {
-            (Some(group), Some(view)) if view.ring == group.ring => view.check(&group.members),
-            (_, Some(view)) => view.check(&[]),
-            (_, None) => Err(Shortfall::default()),
-        }
-    }
-
-    /// The reason why the store is read-only: missing votes, blank replicas, or absent members of the last electorate.
+    /// The members of this replica's last epoch and of all later ones that it promised; empty if some were not recorded.
     #[must_use]
-    pub fn shortfall(&self) -> Shortfall {
-        if let (Some(view), Some(_)) = (&self.group_view, &self.reduced)
-            && let Err(shortfall) = view.check(self.members())
-            && self.wiped_nodes.is_empty()
-            && self.awaited_nodes.iter().all(|node| view.votes.contains_key(node))
-        {
-            // An override cannot exclude a member of the ring, so the remedy is to start its replica.
-            return shortfall;
-        }
-        let shortfall = self.check_quorum().err().unwrap_or_else(|| {
-            let absent = self.view.as_ref().map(|view| view.absent.clone());
-            Shortfall { absent: absent.unwrap_or_default(), ..Shortfall::default() }
-        });
-        Shortfall {
-            wiped_nodes: self.wiped_nodes.iter().copied().collect(),
-            awaited_nodes: self.awaited_nodes.clone(),
-            ..shortfall
-        }
+    pub fn last_writers(&self) -> BTreeSet<NodeId> {
+        self.promises.voters().unwrap_or_default()
     }
 
     /// The group's current members, without those that are demoted while they catch up.
@@ -497,10 +397,18 @@ impl Replica {
         self.group.as_ref().map_or(&[], |group| &group.members)
     }
 
-    /// Members that run an incompatible release, each with its message format.
-    #[must_use]
-    pub fn incompatible(&self) -> &BTreeMap<NodeId, u64> {
-        &self.incompatible
+    fn ring(&self) -> Option<RingId> {
+        self.group.as_ref().map(|group| group.ring)
+    }
+
+    /// The group's ring, unless it is changing.
+    fn settled_ring(&self) -> Option<RingId> {
+        self.group.as_ref().filter(|group| group.settled).map(|group| group.ring)
+    }
+
+    /// quorumd's view, if it belongs to the group's ring.
+    fn view_of_ring(&self) -> Option<&QuorumView> {
+        self.votes.of_ring(self.ring())
     }
 
     /// The number of pending requests.
@@ -537,7 +445,7 @@ impl Replica {
         let &WireError::Unknown { what: MESSAGE_FORMAT, value } = error else {
             return tracing::warn!(%from, %error, "cannot decode a message");
         };
-        if self.incompatible.insert(from, value) != Some(value) {
+        if self.levels.note_incompatible(from, value) {
             tracing::error!(%from, format = value, "a member runs an incompatible version: cannot decode its messages");
             self.announce_format();
         }
@@ -546,10 +454,10 @@ impl Replica {
     fn dispatch(&mut self, now: Instant, from: NodeId, incarnation: u64, serial: u64, message: Message) {
         match message {
             Message::State { .. } if Announcement::from_serial(serial).supported < Level::FLOOR => {
-                self.reject_outdated(from);
+                self.levels.reject_outdated(from);
             }
             // Its operations are still applied: a member of release 0.2.1 may have admitted it, and applies them too.
-            Message::SyncStart { .. } | Message::SyncRequest if self.levels.outdated.contains(&from) => {}
+            Message::SyncStart { .. } | Message::SyncRequest if self.outdated().contains(&from) => {}
             Message::SyncStart { round, ring, participants, proposal } => {
                 self.sync_start(now, round, ring, participants, proposal);
             }
@@ -557,8 +465,7 @@ impl Replica {
                 self.member_report(from, round, bytes);
             }
             Message::State { round, mut state } => {
-                let report = self.pending_reports.remove(&from).filter(|(of, _)| *of == round);
-                state.report = report.map(|(_, report)| report);
+                state.report = self.contacts.take_report(from, round);
                 self.member_state(now, from, round, state, Announcement::from_serial(serial));
             }
             Message::SyncRequest if self.is_demoted(from) => self.end_demotions(now),
@@ -612,32 +519,28 @@ impl Replica {
 
     fn quorum(&mut self, now: Instant, view: Option<QuorumView>) {
         let (could, awaited) = (self.may_start(), self.awaits_view());
-        let was_exclusive = self.device.as_ref().is_some_and(|device| device.is_exclusive);
-        if let Some(view) = &view {
-            self.device.clone_from(&view.device);
-            self.two_node.clone_from(&view.two_node);
-            self.note_override(view);
+        let is_exclusive = |votes: &Votes| votes.device().is_some_and(|device| device.is_exclusive);
+        let was_exclusive = is_exclusive(&self.votes);
+        if let Some((previous, next)) = self.votes.last().zip(view.as_ref()) {
+            self.reporting.note_view(previous, next);
         }
-        let before = std::mem::replace(&mut self.view, view);
-        self.quorate_periods += u64::from(!before.as_ref().is_some_and(|view| view.quorate));
-        if could {
-            self.quorate_view = before;
-        }
+        self.votes.set_view(view, could);
         self.recount();
         self.reason = Reason::QuorumChanged;
         let is_due = self.start_at.is_some() && !matches!(self.phase, Phase::Excluded(Some(_)));
-        let is_exclusive = self.device.as_ref().is_some_and(|device| device.is_exclusive);
-        let may_succeed_now = !self.awaited_nodes.is_empty()
-            || (is_exclusive && !was_exclusive && matches!(self.phase, Phase::Waiting));
+        let may_succeed_now = self.blockers.awaits_absent_nodes()
+            || (is_exclusive(&self.votes) && !was_exclusive && matches!(self.phase, Phase::Waiting));
         if (!could || may_succeed_now) && self.may_start() && is_due {
             self.arm(now, Duration::ZERO);
         }
         self.follow_votes(now);
         self.update_level_nodes();
-        self.send_withheld_state(awaited);
+        if awaited {
+            self.send_own_state();
+        }
         if matches!(self.phase, Phase::Update(_)) {
             self.promise_if_due();
-            self.batch_waits = true;
+            self.disk.flush_later();
         }
         self.follow_level(now);
         self.follow_report(now);
@@ -707,14 +610,14 @@ impl Replica {
 
     fn meta(&self) -> Meta {
         Meta {
-            promised: self.promised,
-            epoch: self.epoch,
+            promised: self.promises.promised(),
+            epoch: self.epoch(),
             root: self.tree.root(),
             chain: *self.log.chain(),
             checksum: self.tree.checksum(),
             conflicts: self.conflicts,
-            committed: self.committed,
-            electorates: self.electorates.clone(),
+            committed: self.committed(),
+            electorates: self.promises.electorates().clone(),
         }
     }
 }

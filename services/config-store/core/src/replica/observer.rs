@@ -12,6 +12,7 @@ use quorate_types::NodeId;
 
 use super::{
     Replica,
+    deciding::Blockers,
     phase::{EpochStart, Phase},
 };
 use crate::{
@@ -62,7 +63,7 @@ impl Replica {
     pub(super) fn observe_state(&mut self, now: Instant, from: NodeId, round: RoundId, state: MemberState) {
         if let Some(observer) = self.observer(now, from, round) {
             observer.states.insert(from, state);
-            self.responders.insert(from);
+            self.contacts.note_response(from);
         }
     }
 
@@ -101,17 +102,13 @@ impl Replica {
         let (winner, epoch) = (sync::winner(&states), group.next_epoch(&states));
         let target = &states[&winner];
         let has_begun = ready.values().all(|ready| *ready == (epoch, target.checksum));
-        if !has_begun || self.promised.max(self.epoch) >= epoch {
+        if !has_begun || self.promises.promised().max(self.epoch()) >= epoch {
             return self.arm(now, self.settings.step);
         }
-        let reports = states.values().filter_map(|state| state.report.as_deref());
         let own = self.own_state();
         let mut lineage = target.report.as_ref().map(|report| report.lineage.clone()).unwrap_or_default();
         lineage.committed = fork::committed(target, states.values().chain([&own]));
-        let lineage = lineage.begin(epoch, target.version, reports.clone());
-        let mut lineage =
-            lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
-        lineage.anchor(target, &participants, &self.receivers());
+        let lineage = lineage.of_epoch(epoch, target, &states, &self.receivers());
         if self.would_win(winner, target, epoch, &lineage) {
             tracing::warn!(node = %self.settings.node, "the others continue a history that loses to this replica's: requesting a round");
             return self.arm(now, self.settings.step);
@@ -121,10 +118,9 @@ impl Replica {
         if self.cluster_level() > self.settings.level {
             return;
         }
-        self.wiped_nodes.clear();
-        self.awaited_nodes.clear();
+        self.blockers = Blockers::default();
         self.start_at = None;
-        self.may_demote = true;
+        self.demotion.allow();
         let start =
             EpochStart { lineage, epoch, electorate: proposal.map(|proposal| proposal.next), participants };
         let (common, diverged) = match sync::catch_up(target, &own) {

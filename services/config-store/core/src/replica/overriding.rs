@@ -5,94 +5,116 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_types::NodeId;
+use quorate_types::{NodeId, RingId};
 
-use super::{Replica, phase::Phase};
 use crate::{
     message::MemberState,
-    quorum::ChangingRule,
+    quorum::{ChangingRule, QuorumView},
     sync::{self, CatchUp},
 };
 
 /// A majority of the same ring that does not know an overriding group's epoch reaches its number only after this many rounds.
 const SKIPPED_ROUNDS: u32 = 1000;
 
-impl Replica {
-    /// Whether this replica is in an overriding group, all of which is in the replica group.
-    pub(super) fn is_overriding(&self) -> bool {
-        self.overriding_group.as_ref().is_some_and(|nodes| {
-            nodes.contains(&self.settings.node) && nodes.iter().all(|node| self.members().contains(node))
-        })
-    }
+/// How the replica group relates to a replica's overriding group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// The replica has no overriding group, or a member of that group is missing.
+    None,
+    /// The two groups are the same.
+    Alone,
+    /// Further replicas have joined the overriding group.
+    Joined,
+    /// Further replicas have joined it, and a round has shown that its history would lose.
+    Outranked,
+}
 
-    /// Whether the replica group may continue for that reason.
-    pub(super) fn is_admitted_by_override(&self) -> bool {
-        self.is_overriding()
-            && (self.may_extend_override || self.overriding_group.as_deref() == Some(self.members()))
-    }
+/// A replica's overriding group.
+#[derive(Debug, Default)]
+pub(super) struct Overriding {
+    /// The nodes that wrote with lowered expected votes, while they stay quorate and no other group begins an epoch.
+    nodes: Option<BTreeSet<NodeId>>,
+    /// A round has shown that the current replica group would not continue their history.
+    is_outranked: bool,
+}
 
-    /// Whether a round may proceed with these states. One that only the overriding group admits must continue its history.
-    pub(super) fn may_follow_override(&mut self, states: &BTreeMap<NodeId, MemberState>) -> bool {
-        let members = self.members();
-        let needs_override = self.is_overriding()
-            && self.overriding_group.as_deref() != Some(members)
-            && self
-                .group_view
-                .as_ref()
-                .is_some_and(|view| view.check(members).is_err() && !self.may_be_reduced_to(view, members));
-        if needs_override && !continues_override(states) {
-            self.may_extend_override = false;
-            self.recount();
-            return false;
-        }
-        true
-    }
-
-    /// Whether the other nodes may be a majority that could continue a part of these nodes' history. Rule 8 would prevent that.
-    pub(super) fn may_be_outvoted<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
-        self.group_view.as_ref().is_some_and(|view| {
-            let device = view.device.as_ref().map_or(0, |device| device.votes);
-            let all = view.votes.values().sum::<u32>().max(view.expected_votes.saturating_sub(device));
-            // The votes of absent nodes are unknown.
-            view.changing_rule.is_none()
-                && (!view.absent.is_empty() || view.votes_of(nodes) < all.div_ceil(2))
-        })
-    }
-
-    /// These replicas may now store a part of the group's history. A majority that continued it would undo the group's later
-    /// writes, so a minority no longer writes without them.
-    pub(super) fn share_override(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        if self.may_be_outvoted(self.overriding_group.iter().flatten())
-            && let Some(group) = &mut self.overriding_group
-        {
-            group.extend(nodes);
-            group.sort_unstable();
-            group.dedup();
-        }
-    }
-
-    /// At the end of a round: the replicas that have joined an overriding group belong to it, while together they lack the votes.
-    pub(super) fn extend_overriding_group(&mut self, states: &BTreeMap<NodeId, MemberState>) {
-        let members = self.members();
-        let lacks_votes = self.group_view.as_ref().is_some_and(|view| view.check(members).is_err());
-        if lacks_votes && states.keys().eq(members) && continues_override(states) {
-            self.overriding_group = Some(members.to_vec());
-        }
-    }
-
-    /// The overriding group after a change of the group, the view or the epoch.
-    pub(super) fn next_overriding_group(&self) -> Option<Vec<NodeId>> {
-        let members = &self.group.as_ref()?.members;
-        let is_quorate = self.view.as_ref()?.quorate;
-        let Some(view) = self.view_of_ring().filter(|_| matches!(self.phase, Phase::Active(_))) else {
-            return self.overriding_group.clone().filter(|_| is_quorate);
+impl Overriding {
+    pub(super) fn standing(&self, me: NodeId, members: &[NodeId]) -> Standing {
+        let is_present = |nodes: &&BTreeSet<NodeId>| {
+            nodes.contains(&me) && nodes.iter().all(|node| members.contains(node))
         };
+        match self.nodes.as_ref().filter(is_present) {
+            None => Standing::None,
+            Some(nodes) if nodes.len() == members.len() => Standing::Alone,
+            Some(_) if self.is_outranked => Standing::Outranked,
+            Some(_) => Standing::Joined,
+        }
+    }
+
+    pub(super) fn note_outranked(&mut self) {
+        self.is_outranked = true;
+    }
+
+    /// Lets a changed replica group try again.
+    pub(super) fn note_group_change(&mut self) {
+        self.is_outranked = false;
+    }
+
+    /// Ends the group, because others may now acknowledge writes that this replica never gets.
+    pub(super) fn end(&mut self) {
+        self.nodes = None;
+    }
+
+    /// Notes that these replicas may now store a part of the group's history. A majority that continued that part would undo the
+    /// group's later writes, so a minority no longer writes without them.
+    pub(super) fn share(&mut self, view: Option<&QuorumView>, others: impl IntoIterator<Item = NodeId>) {
+        if let Some(nodes) = self.nodes.as_mut().filter(|nodes| may_be_outvoted(view, nodes)) {
+            nodes.extend(others);
+        }
+    }
+
+    /// Notes the end of a round. The replicas that have joined an overriding group belong to it, while together they lack the votes.
+    pub(super) fn extend(
+        &mut self,
+        view: Option<&QuorumView>,
+        members: &[NodeId],
+        states: &BTreeMap<NodeId, MemberState>,
+    ) {
+        let lacks_votes = view.is_some_and(|view| view.check(members).is_err());
+        if lacks_votes && states.keys().eq(members) && continues_override(states) {
+            self.nodes = Some(members.iter().copied().collect());
+        }
+    }
+
+    /// Begins or ends the group after a change of the replica group, the view or the epoch.
+    pub(super) fn follow(
+        &mut self,
+        view: Option<&QuorumView>,
+        ring: Option<RingId>,
+        members: &[NodeId],
+        is_in_epoch: bool,
+    ) {
+        let Some(view) = view.filter(|view| view.quorate && ring.is_some()) else { return self.end() };
+        if !is_in_epoch || Some(view.ring) != ring {
+            return;
+        }
         let is_lowered = |rule: &ChangingRule| view.expected_votes < rule.configured.values().sum();
         let expects_fewer = view.is_overridden || view.changing_rule.as_ref().is_some_and(is_lowered);
-        let has_begun = expects_fewer && view.check(members).is_ok();
-        (has_begun || (is_quorate && self.overriding_group.as_ref() == Some(members)))
-            .then(|| members.clone())
+        if expects_fewer && view.check(members).is_ok() {
+            self.nodes = Some(members.iter().copied().collect());
+        }
+        self.nodes.take_if(|nodes| !nodes.iter().eq(members));
     }
+}
+
+/// Whether the other nodes may be a majority that could continue a part of these nodes' history. Rule 8 would prevent that.
+pub(super) fn may_be_outvoted(view: Option<&QuorumView>, nodes: &BTreeSet<NodeId>) -> bool {
+    view.is_some_and(|view| {
+        let device = view.device.as_ref().map_or(0, |device| device.votes);
+        let all = view.votes.values().sum::<u32>().max(view.expected_votes.saturating_sub(device));
+        // The votes of absent nodes are unknown.
+        view.changing_rule.is_none() && (!view.absent.is_empty() || view.votes_of(nodes) < all.div_ceil(2))
+    })
 }
 
 /// The participants that belong to an overriding group; none if a participant's report is missing.
@@ -103,7 +125,7 @@ pub(super) fn overriding_nodes(states: &BTreeMap<NodeId, MemberState>) -> BTreeS
 }
 
 /// Whether an overriding group has the winner's state.
-fn continues_override(states: &BTreeMap<NodeId, MemberState>) -> bool {
+pub(super) fn continues_override(states: &BTreeMap<NodeId, MemberState>) -> bool {
     let target = &states[&sync::winner(states)];
     let is_target = |state: &MemberState| {
         state.epoch == target.epoch && sync::catch_up(target, state) == CatchUp::Nothing

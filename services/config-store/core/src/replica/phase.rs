@@ -73,11 +73,10 @@ pub(super) struct Exchange {
 #[derive(Debug)]
 pub(super) struct Update {
     pub(super) round: RoundId,
-    pub(super) participants: BTreeSet<NodeId>,
+    /// The state of each participant.
     pub(super) states: BTreeMap<NodeId, MemberState>,
     pub(super) timer: StepTimer,
     pub(super) winner: NodeId,
-    pub(super) target: MemberState,
     pub(super) epoch: Epoch,
     pub(super) electorate: Option<Electorate>,
     pub(super) ready: BTreeSet<NodeId>,
@@ -116,7 +115,6 @@ pub(super) struct EpochStart {
 
 #[derive(Debug)]
 pub(super) struct Active {
-    pub(super) epoch: Epoch,
     pub(super) ledger: Ledger,
     pub(super) reports: Reports,
     /// Partially received contents, one per sender.
@@ -136,6 +134,18 @@ pub(super) struct Parts {
     pub(super) request: Option<RequestId>,
     pub(super) count: u16,
     pub(super) content: BytesMut,
+}
+
+impl Update {
+    /// The winner's state.
+    pub(super) fn target(&self) -> &MemberState {
+        &self.states[&self.winner]
+    }
+
+    /// The participants for which `keep` is true.
+    pub(super) fn participants(&self, keep: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
+        self.states.keys().copied().filter(|node| keep(*node)).collect()
+    }
 }
 
 impl Active {
@@ -167,7 +177,7 @@ impl Parts {
 impl Replica {
     /// The state that callers see, derived from the phase and the quorum view.
     pub(super) fn phase_state(&self) -> State {
-        match (&self.phase, &self.group, self.counted_view()) {
+        match (&self.phase, &self.group, self.votes.counted()) {
             (Phase::Local(_), ..) => State::Local,
             (Phase::Failed, ..) => State::Failed,
             (Phase::Detached, ..) | (_, None, _) => State::Alone,
@@ -177,7 +187,7 @@ impl Replica {
             (phase, Some(group), Some(view)) => match view.check(&group.members) {
                 Err(_) => State::NotQuorate,
                 Ok(()) if matches!(phase, Phase::Active(active) if active.is_in_sync()) => State::Synced,
-                Ok(()) if !self.wiped_nodes.is_empty() || !self.awaited_nodes.is_empty() => State::NotQuorate,
+                Ok(()) if !self.blockers.is_empty() => State::NotQuorate,
                 Ok(()) => State::Synchronising,
             },
         }
@@ -209,7 +219,7 @@ impl Replica {
     pub(super) fn forget_group(&mut self) {
         self.group = None;
         self.start_at = None;
-        self.synced_tenure = None;
+        self.votes.end_witness();
         self.recount();
     }
 }

@@ -1,14 +1,11 @@
-//! Sends, receives and stores the second part of a replica's state (`lineage.rs`).
+//! Builds, sends and stores the second part of a replica's state (`lineage.rs`).
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_types::{NodeId, RingId};
+use quorate_types::RingId;
 
-use super::{Replica, phase::Phase, storing::InFlight, witness::Tenure};
+use super::{Replica, overriding::Standing, phase::Phase, votes::Tenure};
 use crate::{
     entry::ROOT,
     epoch::Epoch,
@@ -20,33 +17,69 @@ use crate::{
 
 /// The parts of a quorum view that take effect only through a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Reported {
-    pub(super) tenure: Option<Tenure>,
+struct Reported {
+    tenure: Option<Tenure>,
     /// The expected votes under an override.
     overridden: Option<u32>,
-    pub(super) local_edit: Option<LocalEdit>,
+    local_edit: Option<LocalEdit>,
 }
 
 /// A local corosync.conf that overrides the config store's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct LocalEdit {
+struct LocalEdit {
     /// The version of corosync.conf in the config store.
     conf_version: u64,
     digest: u64,
 }
 
-impl Replica {
-    pub(super) fn view_of_ring(&self) -> Option<&QuorumView> {
-        self.view.as_ref().filter(|view| self.group.as_ref().is_some_and(|group| group.ring == view.ring))
+/// The overrides that this replica has seen, and what it last reported of them.
+#[derive(Debug, Default)]
+pub(super) struct Reporting {
+    reported: Reported,
+    /// The last ring in which this replica saw an operator lower the expected votes.
+    overridden_in: Option<RingId>,
+    /// The ring in which the local corosync.conf overrides the config store's, and that edit.
+    local_override: Option<(RingId, LocalEdit)>,
+    /// The ring that this replica saw gain quorum from another member's corosync.conf, until an epoch has recorded that.
+    edited_in: Option<RingId>,
+}
+
+impl Reporting {
+    /// The tenure with which this replica entered the current round.
+    pub(super) fn tenure(&self) -> Option<Tenure> {
+        self.reported.tenure
     }
 
+    /// Notes an override that the `next` view brings to the ring of the `previous` one.
+    pub(super) fn note_view(&mut self, previous: &QuorumView, next: &QuorumView) {
+        if previous.ring != next.ring {
+            return;
+        }
+        if next.is_overridden && previous.votes == next.votes && next.expected_votes < previous.expected_votes
+        {
+            self.overridden_in = Some(next.ring);
+        }
+        let is_remote =
+            self.local_override.is_some_and(|(ring, edit)| (ring, edit.digest) == (next.ring, REMOTE_EDIT));
+        if is_remote && !previous.quorate {
+            self.edited_in = Some(next.ring);
+        }
+    }
+
+    /// Notes the lineage of a new epoch, which may have recorded the reported edit.
+    pub(super) fn note_epoch(&mut self, lineage: &Lineage) {
+        self.edited_in.take_if(|_| lineage.local_edit.is_some() && self.reported.local_edit.is_some());
+    }
+}
+
+impl Replica {
     pub(super) fn own_report(&self) -> Box<Report> {
         let view = self.view_of_ring();
         let overridden = view.filter(|view| view.is_overridden);
         let edit_digest = self.local_edit().map(|edit| edit.digest);
         let asserts_override = view.is_some_and(|view| {
             ((view.is_overridden || edit_digest.is_some()) && self.asserts_override(view))
-                || (edit_digest == Some(REMOTE_EDIT) && self.edited_in == Some(view.ring))
+                || (edit_digest == Some(REMOTE_EDIT) && self.reporting.edited_in == Some(view.ring))
         });
         // A member outside the round may be the edited node, whose votes this one has only inherited.
         let edit_digest = edit_digest
@@ -55,9 +88,9 @@ impl Replica {
             lineage: self.lineage.clone(),
             overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
             asserts_override,
-            is_witness: self.is_witness(),
-            has_kept_vote: self.has_kept_vote(),
-            is_overriding: self.is_overriding(),
+            is_witness: self.votes.is_witness(self.ring()),
+            has_kept_vote: self.votes.has_kept_vote(),
+            is_overriding: self.situation().standing != Standing::None,
             conf_version: self.conf_version(),
             edit_digest,
         })
@@ -70,7 +103,7 @@ impl Replica {
         let Phase::Exchange(exchange) = &self.phase else { return false };
         let taking_part =
             view.votes_of(&exchange.participants).saturating_add(device.map_or(0, |it| it.votes));
-        self.overridden_in == Some(view.ring) || view.expected_votes <= taking_part
+        self.reporting.overridden_in == Some(view.ring) || view.expected_votes <= taking_part
     }
 
     fn is_whole_ring_in_round(&self) -> bool {
@@ -80,33 +113,18 @@ impl Replica {
         view.votes.keys().all(|node| exchange.participants.contains(node))
     }
 
-    /// Notes an override that `next` brings to the unchanged ring of the current view.
-    pub(super) fn note_override(&mut self, next: &QuorumView) {
-        let is_lowered = |view: &QuorumView| {
-            (view.ring, &view.votes) == (next.ring, &next.votes) && next.expected_votes < view.expected_votes
-        };
-        if next.is_overridden && self.view.as_ref().is_some_and(is_lowered) {
-            self.overridden_in = Some(next.ring);
-        }
-        let is_remote =
-            self.local_override.is_some_and(|(ring, edit)| (ring, edit.digest) == (next.ring, REMOTE_EDIT));
-        if is_remote && self.view.as_ref().is_some_and(|view| view.ring == next.ring && !view.quorate) {
-            self.edited_in = Some(next.ring);
-        }
-    }
-
     fn conf_version(&self) -> u64 {
         self.tree.child(ROOT, COROSYNC_CONF).map_or(0, |entry| entry.head().version)
     }
 
     fn local_edit(&self) -> Option<LocalEdit> {
-        let (ring, edit) = self.local_override?;
-        (self.group.as_ref()?.ring == ring && edit.conf_version == self.conf_version()).then_some(edit)
+        let (ring, edit) = self.reporting.local_override?;
+        (self.ring()? == ring && edit.conf_version == self.conf_version()).then_some(edit)
     }
 
     pub(super) fn set_local_override(&mut self, now: Instant, edit: Option<(RingId, u64)>) {
         let next = edit.map(|(ring, digest)| (ring, LocalEdit { conf_version: self.conf_version(), digest }));
-        if std::mem::replace(&mut self.local_override, next) != next && next.is_some() {
+        if std::mem::replace(&mut self.reporting.local_override, next) != next && next.is_some() {
             if next.is_some_and(|(_, edit)| edit.digest == REMOTE_EDIT) {
                 tracing::info!(node = %self.settings.node, "another member's quorum settings give a minority quorum");
             } else {
@@ -119,24 +137,16 @@ impl Replica {
     fn to_report(&self) -> Reported {
         let overridden = self.view_of_ring().filter(|view| view.is_overridden && !view.absent.is_empty());
         Reported {
-            tenure: self.tenure(),
+            tenure: self.votes.tenure(),
             overridden: overridden.map(|view| view.expected_votes),
             local_edit: self.local_edit(),
         }
     }
 
     pub(super) fn send_report(&mut self, round: RoundId, report: &Report) {
-        self.reported = self.to_report();
+        self.reporting.reported = self.to_report();
         let (to, kind, bytes) = (Vec::new(), StreamKind::Delta, report.encode());
         self.send_control(Message::Piece { round, to, kind, first: true, last: true, bytes });
-    }
-
-    /// Keeps a report for its sender's next message, which is the `State`.
-    pub(super) fn member_report(&mut self, from: NodeId, round: RoundId, bytes: Bytes) {
-        match Report::decode(bytes) {
-            Ok(report) => drop(self.pending_reports.insert(from, (round, Box::new(report)))),
-            Err(error) => self.unreadable(from, &error),
-        }
     }
 
     /// Starts one round for each tenure or override that begins during an epoch.
@@ -144,8 +154,8 @@ impl Replica {
         if !matches!(self.phase, Phase::Active(_)) || !self.may_start() {
             return;
         }
-        let (old, new) = (self.reported, self.to_report());
-        self.reported = new;
+        let (old, new) = (self.reporting.reported, self.to_report());
+        self.reporting.reported = new;
         let has_begun = (new.tenure.is_some() && new.tenure != old.tenure)
             || (new.overridden.is_some() && new.overridden != old.overridden);
         if new.local_edit.is_some() && new.local_edit != old.local_edit {
@@ -160,41 +170,39 @@ impl Replica {
     /// fork. Where no override shows one, the only evidence is a committed write of this epoch.
     pub(super) fn unproven_after(&self, (stored_in, committed): (Epoch, u64)) -> Option<u64> {
         // The view of the next ring may arrive before the group changes.
-        let view = self.view_of_ring().or(self.quorate_view.as_ref())?;
+        let view = self.view_of_ring().or(self.votes.last_writable())?;
         // Another member's edit of its corosync.conf may explain the quorum, and may not have been reported yet.
         let is_unexplained = view.absent.len() >= view.votes.len()
             && view.device.is_none()
             && self.lineage.given_up.is_empty();
         let may_fork = !view.absent.is_empty()
             && (view.changing_rule.is_some() || self.lineage.local_edit.is_some() || is_unexplained);
-        let committed = if stored_in == self.epoch { committed } else { 0 };
+        let committed = if stored_in == self.epoch() { committed } else { 0 };
         let is_covered = self
             .epochs
             .starts()
             .last()
-            .is_some_and(|&(epoch, first)| epoch == self.epoch && first <= committed);
+            .is_some_and(|&(epoch, first)| epoch == self.epoch() && first <= committed);
         (may_fork && !is_covered && self.members().len() > 1).then_some(committed)
     }
 
     /// Stores the lineage whenever its committed version rises, until a fork would show. No later batch may follow.
     pub(super) fn store_first_commit(&mut self) {
-        let newest = self.in_flight.as_ref().map_or(self.stored_commit, InFlight::commit);
+        let newest = self.disk.newest_commit();
         if self.unproven_after(newest).is_some_and(|stored| stored < self.lineage.committed) {
             self.builder.touch_meta();
-            self.batch_waits = true;
+            self.disk.flush_later();
         }
     }
 
     /// The lineage for the next batch; `None` while the history is standalone.
     pub(super) fn stored_lineage(&self) -> Option<Bytes> {
-        if self.epoch == Epoch::LOCAL {
+        if self.epoch() == Epoch::LOCAL {
             return None;
         }
         // The only participant of an epoch commits by storing this very batch.
-        let is_alone = |nodes: &BTreeSet<NodeId>| nodes.iter().eq([&self.settings.node]);
-        let commits =
-            matches!((&self.phase, &self.begun), (Phase::Active(_), Some((_, nodes))) if is_alone(nodes));
+        let commits = self.participants().is_some_and(|nodes| nodes.iter().eq([&self.settings.node]));
         let committed = if commits { self.tree.version() } else { self.lineage.committed };
-        Some(Lineage { committed, ..self.lineage.clone() }.to_stored(self.epoch))
+        Some(Lineage { committed, ..self.lineage.clone() }.to_stored(self.epoch()))
     }
 }

@@ -68,8 +68,7 @@ pub(super) struct Reports {
 impl Replica {
     /// The votes of the group's ring.
     fn current_view(&self) -> Option<&QuorumView> {
-        let ring = self.group.as_ref().filter(|group| group.settled)?.ring;
-        self.counted_view().filter(|view| view.ring == ring)
+        self.votes.counted().filter(|view| Some(view.ring) == self.settled_ring())
     }
 
     /// Forces an immediate ordered report of the current operation, a change of corosync.conf. It may remove a member, which must
@@ -87,7 +86,7 @@ impl Replica {
         let me = self.settings.node;
         match &self.phase {
             Phase::Active(active)
-                if active.epoch == mark.epoch && active.ledger.is_unstored(mark.position) =>
+                if self.epoch() == mark.epoch && active.ledger.is_unstored(mark.position) =>
             {
                 let is_last = |view| active.ledger.is_committed_without(me, mark.position, view);
                 let is_last = self.current_view().is_some_and(is_last);
@@ -181,7 +180,7 @@ impl Replica {
         let is_member = self.members().contains(&from) && from != self.settings.node;
         let mark = Mark { epoch, position, version, checksum };
         match &mut self.phase {
-            Phase::Active(active) if is_member && active.epoch == epoch => {
+            Phase::Active(active) if is_member && self.promises.epoch() == epoch => {
                 if position > active.ledger.position() {
                     active.reports.early.entry(from).or_insert(mark);
                 } else {

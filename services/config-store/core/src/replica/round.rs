@@ -10,51 +10,47 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 
 use super::{
     Replica, Settings,
+    deciding::Blockers,
     demotion::Demotions,
     observer::Observer,
     phase::{Exchange, Group, Phase},
     stragglers::{StepTimer, quick_stagger, stagger},
+    verdict::{Round, Verdict},
 };
 use crate::{
     electorate::Proposal,
     io::{Output, Reason},
     level::Announcement,
+    lineage::Report,
     message::{MemberState, Message, RoundId},
 };
 
-/// Limit of the exponential backoff of the update timeout.
-const UPDATE_DOUBLINGS_MAX: u32 = 4;
-/// A step of a round may take this many times as long as the delivery of one message.
-const DELIVERIES_PER_STEP: u32 = 3;
-/// Upper bound of a timeout that is derived from the delivery time.
-const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(30);
-
-/// How long this replica's own `SyncStart` and `State` messages have taken, since the last epoch or group change.
+/// The part that this replica and the other members have taken in rounds since the group last changed.
 #[derive(Debug, Default)]
-pub(super) struct DeliveryTime {
-    /// When the oldest one that is still awaited was sent.
-    sent: Option<Instant>,
-    longest: Duration,
+pub(super) struct Contacts {
+    /// A round has had this replica as a participant.
+    was_invited: bool,
+    /// This replica has sent a state, and with it its levels.
+    has_announced: bool,
+    /// The members that have sent a state. Their later starts are for the current group.
+    responders: BTreeSet<NodeId>,
+    /// The reports whose `State` message has not been delivered yet.
+    reports: BTreeMap<NodeId, (RoundId, Box<Report>)>,
 }
 
-impl DeliveryTime {
-    fn note_sent(&mut self, now: Instant) {
-        self.sent.get_or_insert(now);
+impl Contacts {
+    pub(super) fn note_response(&mut self, from: NodeId) {
+        self.responders.insert(from);
     }
 
-    fn note_delivered(&mut self, now: Instant) {
-        if let Some(sent) = self.sent.take() {
-            self.longest = self.longest.max(now.saturating_duration_since(sent));
-        }
-    }
-
-    /// Raises a timeout so that a slow ring does not restart every round.
-    fn extend(&self, timeout: Duration) -> Duration {
-        timeout.max((self.longest * DELIVERIES_PER_STEP).min(STEP_TIMEOUT_MAX))
+    /// Takes the report that belongs to a member's state for this round.
+    pub(super) fn take_report(&mut self, from: NodeId, round: RoundId) -> Option<Box<Report>> {
+        self.reports.remove(&from).filter(|(of, _)| *of == round).map(|(_, report)| report)
     }
 }
 
@@ -66,7 +62,7 @@ impl Replica {
         if !members.contains(&self.settings.node) {
             return self.detach(Reason::GroupChanged);
         }
-        self.may_demote = true;
+        self.demotion.allow();
         self.enter_group(now, ring, members, Demotions::default());
     }
 
@@ -81,18 +77,12 @@ impl Replica {
         members.sort_unstable();
         members.dedup();
         self.outbox.reset();
-        self.delivery = DeliveryTime::default();
         self.group = Some(Group { ring, members, demotions, round: None, settled: true });
-        self.may_extend_override = true;
-        self.exchange_timeouts = 0;
-        self.levels.outdated.clear();
-        self.wiped_nodes.clear();
-        self.awaited_nodes.clear();
-        self.incompatible.clear();
-        self.pending_reports.clear();
-        (self.was_invited, self.has_announced) = (false, false);
-        self.responders.clear();
-        (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);
+        self.pacing.begin_series();
+        self.overriding.note_group_change();
+        self.levels.note_group_change();
+        self.blockers = Blockers::default();
+        self.contacts = Contacts::default();
         self.enter(Phase::Waiting, Reason::GroupChanged);
         self.recount();
         if self.is_demoted(self.settings.node) {
@@ -116,10 +106,9 @@ impl Replica {
 
     /// Whether this replica may start a round: its ring is stable and quorate, and enough replicas are in the group.
     pub(super) fn may_start(&self) -> bool {
-        let settled = self.group.as_ref().is_some_and(|group| group.settled);
-        let right_ring =
-            self.group.as_ref().map(|group| group.ring) == self.view.as_ref().map(|view| view.ring);
-        settled && right_ring && !self.is_demoted(self.settings.node) && self.check_quorum().is_ok()
+        self.votes.of_ring(self.settled_ring()).is_some()
+            && !self.is_demoted(self.settings.node)
+            && self.check_quorum().is_ok()
     }
 
     pub(super) fn may_act_on_timer(&self) -> bool {
@@ -132,7 +121,7 @@ impl Replica {
         // Only participants restart a round.
         let rank = match &self.phase {
             Phase::Exchange(exchange) => exchange.participants.range(..me).count(),
-            Phase::Update(update) => update.participants.range(..me).count(),
+            Phase::Update(update) => update.states.range(..me).count(),
             _ => self.members().iter().position(|member| *member == me).unwrap_or_default(),
         };
         let (rank, step) = (u32::try_from(rank).expect("far fewer than 2^32 members"), self.settings.step);
@@ -140,20 +129,10 @@ impl Replica {
             // The lower members may have no reason to request a round, and this node's HA lease is running out.
             Phase::Excluded(_) => quick_stagger(rank, step),
             // Writes are blocked until the round starts, and lower members may be slow.
-            _ if wait.is_zero() && self.begun.is_some() => stagger(rank, step),
+            _ if wait.is_zero() && self.last_epoch.is_some() => stagger(rank, step),
             _ => step * rank,
         };
         self.start_at = Some(now + wait + delay);
-    }
-
-    /// The longest time without progress while members exchange their states.
-    pub(super) fn exchange_timeout(&self) -> Duration {
-        self.delivery.extend(self.settings.exchange_timeout)
-    }
-
-    /// The longest time without progress while members catch up.
-    pub(super) fn update_timeout(&self) -> Duration {
-        self.delivery.extend(self.settings.update_timeout) * 2_u32.pow(self.update_doublings)
     }
 
     pub(super) fn act_on_timer(&mut self, now: Instant) {
@@ -162,32 +141,30 @@ impl Replica {
         }
         if matches!(self.phase, Phase::Excluded(_)) {
             // While its disk write is pending, this replica would only stall the round.
-            if self.in_flight.is_some() {
+            if self.disk.is_busy() {
                 return self.arm(now, self.settings.step);
             }
             self.send_control(Message::SyncRequest);
             self.phase = Phase::Waiting;
         } else {
             self.start_round();
-            self.delivery.note_sent(now);
+            self.pacing.note_sent(now);
         }
-        self.arm(now, self.exchange_timeout());
+        self.arm(now, self.pacing.exchange_timeout(&self.settings));
     }
 
     fn start_round(&mut self) {
-        self.exchange_timeouts =
-            self.exchange_timeouts.saturating_add(matches!(self.phase, Phase::Exchange(_)).into());
+        if matches!(self.phase, Phase::Exchange(_)) {
+            self.pacing.note_exchange_timeout();
+        }
         let participants = self.responding_members().unwrap_or_else(|| self.members().to_vec());
         self.start_round_of(participants);
     }
 
     pub(super) fn start_round_of(&mut self, participants: Vec<NodeId>) {
-        let Some(group) = &self.group else { return };
-        let ring = group.ring;
-        self.rounds += 1;
-        let Settings { node: starter, incarnation, .. } = self.settings;
-        let round = RoundId { starter, incarnation, count: self.rounds };
-        tracing::debug!(node = %starter, ?participants, "starting a synchronization round");
+        let Some(ring) = self.ring() else { return };
+        let round = self.pacing.next_round(&self.settings);
+        tracing::debug!(node = %round.starter, ?participants, "starting a synchronization round");
         let proposal = self.proposal(&participants);
         self.send_control(Message::SyncStart { round, ring, participants, proposal });
     }
@@ -196,13 +173,10 @@ impl Replica {
     fn responding_members(&mut self) -> Option<Vec<NodeId>> {
         let Phase::Exchange(exchange) = &self.phase else { return None };
         let states = exchange.states.clone();
-        let responding: Vec<NodeId> = states.keys().copied().collect();
-        let enough = self.group_view.as_ref()?.check(&responding).is_ok();
-        (enough
-            && !responding.is_empty()
+        let may_proceed = !states.is_empty()
             && !self.would_block_survivors(&states)
-            && self.may_succeed(None, &states))
-        .then_some(responding)
+            && self.decide_and_record(Round::Responding(&states)) == Verdict::Proceed;
+        may_proceed.then(|| states.into_keys().collect())
     }
 
     pub(super) fn sync_start(
@@ -214,7 +188,7 @@ impl Replica {
         proposal: Option<Proposal>,
     ) {
         if round.starter == self.settings.node {
-            self.delivery.note_delivered(now);
+            self.pacing.note_delivered(now);
         }
         let Some(group) = &mut self.group else { return };
         let known = participants.iter().all(|node| group.members.contains(node));
@@ -225,14 +199,10 @@ impl Replica {
         group.round = Some(round);
         self.stats.rounds_started += 1;
         // The timer fires on one member only, so the backoff is applied here, where all members see it.
-        if matches!(&self.phase, Phase::Update(update) if participants.len() >= update.participants.len()) {
-            self.update_doublings = (self.update_doublings + 1).min(UPDATE_DOUBLINGS_MAX);
-        }
+        let has_stalled =
+            matches!(&self.phase, Phase::Update(update) if participants.len() >= update.states.len());
         let is_narrow = participants.len() < group.members.len();
-        // Widen a round at most once per epoch; otherwise slow disks on all members would restart it forever.
-        self.may_widen &= is_narrow || !self.was_narrow;
-        self.was_narrow = is_narrow;
-        self.first_start = self.first_start.filter(|_| is_narrow).or(Some(now));
+        self.pacing.note_start(now, is_narrow, has_stalled);
         let again = is_narrow && self.is_round_requested();
         if is_narrow && round.starter == self.settings.node && self.needs_others(&participants) {
             // A reduced group started it, and has grown since. The new start precedes this replica's state, and so ends it.
@@ -243,17 +213,16 @@ impl Replica {
             tracing::info!(node = %self.settings.node, "the others continue without this replica, which is slow or far behind");
             self.stats.times_left_out += 1;
             // A round that was started before its starter knew this replica ignores its feature level, so it must request another.
-            let is_stale =
-                matches!(self.phase, Phase::Exchange(_)) && !self.responders.contains(&round.starter);
+            let is_stale = matches!(self.phase, Phase::Exchange(_))
+                && !self.contacts.responders.contains(&round.starter);
             let is_demoted = self.is_demoted(self.settings.node);
-            let observes = is_demoted || (self.was_invited && !is_stale);
-            if observes && !is_demoted && !self.has_announced {
+            let observes = is_demoted || (self.contacts.was_invited && !is_stale);
+            if observes && !is_demoted && !self.contacts.has_announced {
                 self.send_state(round, &participants);
             }
             let observer = observes.then(|| Box::new(Observer::new(round, participants, proposal)));
             self.enter(Phase::Excluded(observer), Reason::LeftOut);
-            // The others may now acknowledge writes that this replica never gets.
-            self.overriding_group = None;
+            self.overriding.end();
             self.recount();
             if is_demoted && self.start_at.is_some() {
                 return;
@@ -261,19 +230,19 @@ impl Replica {
             return self.arm(now, if observes { self.settings.rejoin_delay } else { self.settings.step });
         }
         let states = BTreeMap::new();
-        self.was_invited = true;
+        self.contacts.was_invited = true;
         let timer = StepTimer::new(now);
         let exchange = Exchange { round, participants, proposal, states, again, timer };
         self.enter(Phase::Exchange(exchange), Reason::RoundStarted);
         // The state does not wait for the disk: a slow replica is excluded at the next step.
-        self.send_own_state(round);
-        self.delivery.note_sent(now);
-        self.arm(now, self.exchange_timeout());
+        self.send_own_state();
+        self.pacing.note_sent(now);
+        self.arm(now, self.pacing.exchange_timeout(&self.settings));
     }
 
     /// Whether the group has the votes to write, but these members alone do not.
     fn needs_others(&self, participants: &[NodeId]) -> bool {
-        self.may_start() && self.counted_view().is_some_and(|view| view.check(participants).is_err())
+        self.may_start() && self.votes.counted().is_some_and(|view| view.check(participants).is_err())
     }
 
     fn is_round_requested(&self) -> bool {
@@ -284,17 +253,23 @@ impl Replica {
         }
     }
 
-    pub(super) fn send_own_state(&mut self, round: RoundId) {
-        if self.awaits_view() {
-            return;
+    /// Whether this replica is blank and lacks the quorum view of its group's ring. It cannot check rule 7 without that view, so it
+    /// withholds its state.
+    pub(super) fn awaits_view(&self) -> bool {
+        self.promises.is_blank() && self.view_of_ring().is_none()
+    }
+
+    pub(super) fn send_own_state(&mut self) {
+        if let Phase::Exchange(exchange) = &self.phase
+            && !self.awaits_view()
+        {
+            self.send_state(exchange.round, &exchange.participants.clone());
         }
-        let Phase::Exchange(exchange) = &self.phase else { return };
-        self.send_state(round, &exchange.participants.clone());
     }
 
     /// Sends a state so that a member with an incompatible message format detects it, even if this replica joins no round.
     pub(super) fn announce_format(&mut self) {
-        if matches!(self.phase, Phase::Waiting) && !self.has_announced {
+        if matches!(self.phase, Phase::Waiting) && !self.contacts.has_announced {
             let Settings { node: starter, incarnation, .. } = self.settings;
             let members = self.members().iter().copied().collect();
             self.send_state(RoundId { starter, incarnation, count: 0 }, &members);
@@ -302,7 +277,7 @@ impl Replica {
     }
 
     fn send_state(&mut self, round: RoundId, participants: &BTreeSet<NodeId>) {
-        self.has_announced = true;
+        self.contacts.has_announced = true;
         let (announcement, state) = (self.announcement(participants), self.own_state());
         if let Some(report) = &state.report {
             self.send_report(round, report);
@@ -313,15 +288,23 @@ impl Replica {
 
     pub(super) fn own_state(&self) -> MemberState {
         MemberState {
-            epoch: self.epoch,
-            promised: self.promised,
+            epoch: self.epoch(),
+            promised: self.promises.promised(),
             version: self.tree.version(),
             chain: *self.log.chain(),
             checksum: self.tree.checksum(),
             log_first: self.log.first(),
             epochs: self.epochs.clone(),
-            electorates: self.electorates.clone(),
+            electorates: self.promises.electorates().clone(),
             report: Some(self.own_report()),
+        }
+    }
+
+    /// Keeps a report for its sender's next message, which is the `State`.
+    pub(super) fn member_report(&mut self, from: NodeId, round: RoundId, bytes: Bytes) {
+        match Report::decode(bytes) {
+            Ok(report) => drop(self.contacts.reports.insert(from, (round, Box::new(report)))),
+            Err(error) => self.unreadable(from, &error),
         }
     }
 
@@ -334,10 +317,10 @@ impl Replica {
         announcement: Announcement,
     ) {
         if from == self.settings.node {
-            self.delivery.note_delivered(now);
+            self.pacing.note_delivered(now);
         }
         // Record the feature level even if the state is too late for its round.
-        self.levels.announced.insert(from, announcement);
+        self.levels.note_announcement(from, announcement);
         let exchange = match &mut self.phase {
             Phase::Exchange(exchange) if exchange.round == round && exchange.participants.contains(&from) => {
                 exchange
@@ -349,9 +332,9 @@ impl Replica {
             }
         };
         exchange.states.insert(from, state);
-        self.responders.insert(from);
+        self.contacts.note_response(from);
         let complete = exchange.states.len() == exchange.participants.len();
-        self.arm(now, self.exchange_timeout());
+        self.arm(now, self.pacing.exchange_timeout(&self.settings));
         if complete {
             self.begin_update(now);
         }

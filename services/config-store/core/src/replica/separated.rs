@@ -4,9 +4,8 @@
 //! Epochs identify the history of one cluster. In another cluster they would be compared with unrelated epochs: the old
 //! cluster's tree could win over the new one's, or count as a part of its history.
 
-use super::{Replica, phase::Phase};
+use super::{Replica, phase::Phase, promises::Promises};
 use crate::{
-    electorate::Electorates,
     epoch::{Epoch, Epochs},
     lineage::Lineage,
     tree::EMPTY_VERSION,
@@ -19,13 +18,12 @@ impl Replica {
             EMPTY_VERSION => Epochs::default(),
             _ => Epochs::new(vec![(Epoch::LOCAL, EMPTY_VERSION + 1)]),
         };
-        let is_own = (self.epoch, self.promised) == (Epoch::LOCAL, Epoch::LOCAL) && self.epochs == own;
+        let is_own = self.promises.is_blank() && self.epochs == own;
         if is_own || !matches!(self.phase, Phase::Local(_)) {
             return;
         }
-        tracing::info!(node = %self.settings.node, epoch = %self.epoch, "discarded the epochs of the previous cluster");
-        (self.epoch, self.promised, self.epochs) = (Epoch::LOCAL, Epoch::LOCAL, own);
-        self.electorates = Electorates::default();
+        tracing::info!(node = %self.settings.node, epoch = %self.epoch(), "discarded the epochs of the previous cluster");
+        (self.promises, self.epochs) = (Promises::default(), own);
         self.lineage = Lineage::load(None, Epoch::LOCAL, &self.log);
         // Deleted files of the old cluster, including its keys, must not leak into another cluster.
         self.history.forget_gone(&mut self.builder, &self.tree);

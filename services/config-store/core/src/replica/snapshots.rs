@@ -77,7 +77,7 @@ impl Replica {
     ) -> Option<Chunk> {
         let (history, address) = (self.history(), self.address());
         let Phase::Active(active) = &mut self.phase else { return None };
-        if active.epoch != epoch {
+        if self.promises.epoch() != epoch {
             return None;
         }
         let shared =

@@ -24,6 +24,8 @@ pub(super) struct Staging {
     stored: BTreeSet<u64>,
     bytes: usize,
     unstored_bytes: usize,
+    /// The snapshot transfers of this process. It only rises, so that a late response matches no newer transfer.
+    transfers: u64,
 }
 
 fn key(entry: &Entry) -> Bytes {
@@ -31,6 +33,12 @@ fn key(entry: &Entry) -> Bytes {
 }
 
 impl Staging {
+    /// The number of the next snapshot transfer.
+    pub(super) fn next_transfer(&mut self) -> u64 {
+        self.transfers += 1;
+        self.transfers
+    }
+
     pub(super) fn get(&self, inode: u64) -> Option<&Entry> {
         self.entries.get(&inode)
     }
@@ -86,7 +94,7 @@ impl Staging {
         self.retain(builder, |entry| {
             tree.entry(entry.inode()).is_some_and(|now| now == entry && now.stored_at() == entry.stored_at())
         });
-        std::mem::take(self).stored
+        std::mem::replace(self, Self { transfers: self.transfers, ..Self::default() }).stored
     }
 
     /// Adds the stored contents to a rewrite of the whole store.

@@ -18,19 +18,73 @@ const LOCAL_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The batch in flight, and the position that it makes durable.
 #[derive(Debug)]
-pub(super) struct InFlight {
-    id: BatchId,
+struct InFlight {
     mark: Option<Mark>,
+    /// The epoch and the committed version of the batch's lineage.
     commit: (Epoch, u64),
     /// The end of [`LOCAL_SYNC_TIMEOUT`], counted from the input that created the batch.
     due: Option<Instant>,
     is_overdue: bool,
 }
 
-impl InFlight {
-    /// The epoch and the committed version of the batch's lineage.
-    pub(super) fn commit(&self) -> (Epoch, u64) {
-        self.commit
+/// The progress of the local disk. At most one batch is in flight, and it is the last one.
+#[derive(Debug, Default)]
+pub(super) struct Disk {
+    last_batch: BatchId,
+    in_flight: Option<InFlight>,
+    /// The epoch and the committed version of the last lineage that this process has stored.
+    stored_commit: (Epoch, u64),
+    /// A batch was deferred, and is tried again at the end of the next input outside a burst.
+    is_flush_due: bool,
+}
+
+impl Disk {
+    pub(super) fn is_busy(&self) -> bool {
+        self.in_flight.is_some()
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.in_flight.as_ref().is_some_and(|batch| batch.is_overdue)
+    }
+
+    pub(super) fn stored_commit(&self) -> (Epoch, u64) {
+        self.stored_commit
+    }
+
+    /// The same once the batch in flight is stored.
+    pub(super) fn newest_commit(&self) -> (Epoch, u64) {
+        self.in_flight.as_ref().map_or(self.stored_commit, |batch| batch.commit)
+    }
+
+    pub(super) fn flush_later(&mut self) {
+        self.is_flush_due = true;
+    }
+
+    /// Starts or checks the timeout of the batch in flight.
+    pub(super) fn update_timer(&mut self, now: Instant) {
+        if let Some(batch) = &mut self.in_flight {
+            batch.is_overdue = *batch.due.get_or_insert(now + LOCAL_SYNC_TIMEOUT) <= now;
+        }
+    }
+
+    /// The time at which the batch in flight becomes overdue.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.in_flight.as_ref().filter(|batch| !batch.is_overdue)?.due
+    }
+
+    /// Starts the next batch, and returns its ID.
+    fn start(&mut self, mark: Option<Mark>, commit: (Epoch, u64)) -> BatchId {
+        assert!(!self.is_busy(), "a second batch could reach the disk before the first");
+        self.in_flight = Some(InFlight { mark, commit, due: None, is_overdue: false });
+        self.last_batch += 1;
+        self.last_batch
+    }
+
+    /// Ends the batch in flight, if it has this ID.
+    fn finish(&mut self, id: BatchId) -> Option<InFlight> {
+        let batch = self.in_flight.take_if(|_| id == self.last_batch)?;
+        self.stored_commit = batch.commit;
+        Some(batch)
     }
 }
 
@@ -46,12 +100,12 @@ impl Replica {
         self.staging.put_all(&mut builder);
         builder.put_epochs(&self.epochs);
         builder.put_lineage(self.stored_lineage());
-        builder.cut(self.last_batch, &self.meta())
+        builder.cut(self.disk.last_batch, &self.meta())
     }
 
     /// Stores the pending changes, unless a batch is in flight; its completion flushes again.
     pub(super) fn flush(&mut self) {
-        if self.in_flight.is_some() || matches!(self.phase, Phase::Failed) {
+        if self.disk.is_busy() || matches!(self.phase, Phase::Failed) {
             return;
         }
         let mark = self.mark();
@@ -62,11 +116,10 @@ impl Replica {
             return;
         }
         if self.is_ahead() {
-            self.batch_waits = true;
+            self.disk.flush_later();
             return;
         }
-        self.last_batch += 1;
-        let id = self.last_batch;
+        let id = self.disk.start(mark, (self.epoch(), self.lineage.committed));
         if let Phase::Update(update) = &mut self.phase
             && update.done
             && update.ready_batch.is_none()
@@ -79,8 +132,6 @@ impl Replica {
         self.staging.batch_cut();
         self.stats.batches += 1;
         self.stats.batch_bytes += batch.size() as u64;
-        let commit = (self.epoch, self.lineage.committed);
-        self.in_flight = Some(InFlight { id, mark, commit, due: None, is_overdue: false });
         self.outputs.push_back(Output::Store(batch));
     }
 
@@ -94,30 +145,14 @@ impl Replica {
 
     /// Retries a deferred batch.
     pub(super) fn flush_waiting(&mut self) {
-        if std::mem::take(&mut self.batch_waits) {
+        if std::mem::take(&mut self.disk.is_flush_due) {
             self.flush();
         }
     }
 
-    /// Starts or checks the timeout of the batch in flight.
-    pub(super) fn update_disk_timer(&mut self, now: Instant) {
-        if let Some(batch) = &mut self.in_flight {
-            batch.is_overdue = *batch.due.get_or_insert(now + LOCAL_SYNC_TIMEOUT) <= now;
-        }
-    }
-
-    /// The time at which the batch in flight becomes overdue.
-    pub(super) fn disk_deadline(&self) -> Option<Instant> {
-        self.in_flight.as_ref().filter(|batch| !batch.is_overdue)?.due
-    }
-
-    pub(super) fn is_disk_stalled(&self) -> bool {
-        self.in_flight.as_ref().is_some_and(|batch| batch.is_overdue)
-    }
-
     fn mark(&self) -> Option<Mark> {
         let (epoch, position) = match &self.phase {
-            Phase::Active(active) => (active.epoch, active.ledger.position()),
+            Phase::Active(active) => (self.epoch(), active.ledger.position()),
             Phase::Local(ledger) => (Epoch::LOCAL, ledger.position()),
             _ => return None,
         };
@@ -125,10 +160,7 @@ impl Replica {
     }
 
     pub(super) fn stored(&mut self, batch: BatchId) {
-        let Some(in_flight) = self.in_flight.take_if(|in_flight| in_flight.id == batch) else {
-            return;
-        };
-        self.stored_commit = in_flight.commit;
+        let Some(in_flight) = self.disk.finish(batch) else { return };
         if let Phase::Update(update) = &self.phase
             && update.ready_batch == Some(batch)
         {

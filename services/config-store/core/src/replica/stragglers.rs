@@ -1,7 +1,7 @@
 //! Rounds that do not wait for a slow or far-behind minority. See `services/config-store/core/README.md`, "Slow members and learners".
 //!
 //! Such a round is restarted with fewer participants. That is safe for any quorum, so all that is decided here affects
-//! availability only. The members that are left out enter the epoch on their own (`observer.rs`, `learner.rs`).
+//! availability only. The members that are left out enter the epoch on their own (`observer.rs`, `learner/`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,10 +22,6 @@ const QUICK_STEP: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The largest transfer that the other participants wait for, in bytes.
 pub(super) const ROUND_TRANSFER_MAX: usize = 64 * 1024;
-/// After this many rounds have stalled, a far-behind member is no longer left out: it may be able to replace a hung one.
-const STALLS_MAX: u32 = 2;
-/// A member that stays silent for this many exchanges is not hung, or it would have been dropped. It may never respond.
-const EXCHANGE_TIMEOUTS_MAX: u32 = 3;
 /// About the size of a log record, or of an entry without its content.
 const ITEM_BYTES: usize = 128;
 
@@ -68,23 +64,15 @@ impl StepTimer {
 }
 
 impl Replica {
-    /// Whether a round may continue with these participants only. Blank ones do not count, which satisfies rule 7.
-    pub(super) fn suffice(&self, states: &BTreeMap<NodeId, MemberState>, nodes: &BTreeSet<NodeId>) -> bool {
-        let Some(view) = self.group_view.as_ref().filter(|_| self.may_start()) else { return false };
-        let has_history = |node: &NodeId| states.get(node).is_some_and(|state| !state.is_blank());
-        let voters: Vec<NodeId> = nodes.iter().copied().filter(has_history).collect();
-        view.check(&voters).is_ok() && self.satisfies_electorates(states, nodes)
-    }
-
     /// Whether a member whose state is unknown may be left out early. After a start of the whole cluster, or an override of the
     /// expected votes, it may be the only one with the newest writes, and gets the full exchange timeout.
     fn may_skip_unknown(&self) -> bool {
-        let is_overridden = self.view.as_ref().is_some_and(|view| {
+        let is_overridden = self.votes.last().is_some_and(|view| {
             let configured = view.votes.values().sum::<u32>() as usize + view.absent.len();
             (view.expected_votes as usize) < configured
                 && view.changing_rule.as_ref().is_none_or(|rule| rule.is_forced)
         });
-        self.begun.is_some() && !is_overridden
+        self.last_epoch.is_some() && !is_overridden
     }
 
     /// Whether a round of only these members may need a large transfer, which a round of all would end by a demotion.
@@ -94,7 +82,7 @@ impl Replica {
         let is_current = states
             .get(&self.settings.node)
             .is_some_and(|own| sync::catch_up(target, own) == CatchUp::Nothing);
-        self.exchange_timeouts < EXCHANGE_TIMEOUTS_MAX
+        self.pacing.may_await_silent_member()
             && self.survivors(target, states).is_some()
             && !(is_current && self.suffice(states, &self.near_nodes(target, states)))
     }
@@ -107,10 +95,10 @@ impl Replica {
                 let is_enough = self.may_skip_unknown()
                     && self.suffice(&exchange.states, &responded)
                     && !self.would_block_survivors(&exchange.states);
-                (&exchange.participants, responded, is_enough)
+                (exchange.participants.len(), responded, is_enough)
             }
             Phase::Update(update) => {
-                (&update.participants, update.ready.clone(), self.suffice(&update.states, &update.ready))
+                (update.states.len(), update.ready.clone(), self.suffice(&update.states, &update.ready))
             }
             _ => return None,
         };
@@ -120,7 +108,7 @@ impl Replica {
         if is_enough {
             return Some((Remedy::Narrow, responded));
         }
-        (self.may_widen && participants.len() < self.members().len()).then_some((Remedy::Widen, responded))
+        (self.pacing.may_widen() && participants < self.members().len()).then_some((Remedy::Widen, responded))
     }
 
     fn step_timer(&mut self) -> Option<&mut StepTimer> {
@@ -145,8 +133,7 @@ impl Replica {
     /// included: if all members are slow, each restart would otherwise find new stragglers.
     pub(super) fn watch_stragglers(&mut self, now: Instant) {
         let (remedy, me, wait) = (self.remedy(), self.settings.node, self.settings.straggler_wait);
-        let elapsed = self.first_start.map_or(Duration::ZERO, |first| now.saturating_duration_since(first));
-        let (backoff, step) = (elapsed.min(BACKOFF_MAX), self.settings.step);
+        let (backoff, step) = (self.pacing.elapsed(now).min(BACKOFF_MAX), self.settings.step);
         let Some(timer) = self.step_timer() else { return };
         let Some((remedy, responded)) = remedy.filter(|_| !timer.has_restarted) else {
             timer.due = None;
@@ -176,8 +163,9 @@ impl Replica {
         states: &BTreeMap<NodeId, MemberState>,
     ) -> bool {
         let near = self.near_nodes(target, states);
-        let narrows =
-            near.len() < states.len() && self.update_doublings < STALLS_MAX && self.suffice(states, &near);
+        let narrows = near.len() < states.len()
+            && self.pacing.may_leave_out_far_behind()
+            && self.suffice(states, &near);
         if narrows {
             self.narrow(near, "far behind");
         }

@@ -101,7 +101,7 @@ impl Replica {
             && !self.touches.pending.contains_key(&id);
         let (epoch, mut confirmers) = match &self.phase {
             // The lease of a discarded history may cover guests that run elsewhere in the other one.
-            Phase::Learning(learner) if is_admitted && learner.continues(self.committed) => {
+            Phase::Learning(learner) if is_admitted && learner.continues(self.committed()) => {
                 (learner.epoch(), Vec::from_iter(learner.confirmers.0.iter().copied()))
             }
             _ => return self.outputs.push_back(Output::Touched { handle, content: None }),

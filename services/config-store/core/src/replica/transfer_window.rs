@@ -75,16 +75,15 @@ impl Replica {
     pub(super) fn review_transfer(&mut self) {
         let Phase::Update(update) = &self.phase else { return };
         let Some(window) = update.window.as_ref().filter(|_| !update.done) else { return };
-        let mut caught_up = update.participants.clone();
-        caught_up.retain(|node| !window.pending.contains_key(node));
+        let caught_up = update.participants(|node| !window.is_pending(node));
         let is_blocked = !window.pending.is_empty() && !self.suffice(&update.states, &caught_up);
         let survivors = if !is_blocked {
             None
         } else if self.has_quorate_view() {
-            self.survivors(&update.target, &self.states_with_promises(update))
+            self.survivors(update.target(), &self.states_with_promises(update))
         } else {
             // The others would not defer their promise if they could not continue.
-            update.ready.is_empty().then(|| nodes_of_epoch(&update.target, &update.states))
+            update.ready.is_empty().then(|| nodes_of_epoch(update.target(), &update.states))
         };
         if let Phase::Update(update) = &mut self.phase
             && let Some(window) = &mut update.window

@@ -17,16 +17,15 @@ use super::{
     Replica,
     adopt::AdoptError,
     confirming::Confirmations,
-    phase::{Active, EpochStart, Exchange, Phase, Update},
+    phase::{Active, EpochStart, Phase, Update},
     reports::Reports,
-    round::DeliveryTime,
     stragglers::StepTimer,
     transfer_window::TransferWindow,
+    verdict::{Round, Verdict},
 };
 use crate::{
     ack::Ledger,
     checksum::Checksum,
-    electorate::Electorates,
     epoch::Epoch,
     fork,
     io::{Output, Reason},
@@ -36,7 +35,22 @@ use crate::{
     transfer::{History, Job, Received},
 };
 
+/// The last epoch that this process entered.
+#[derive(Debug)]
+pub(super) struct LastEpoch {
+    epoch: Epoch,
+    participants: BTreeSet<NodeId>,
+    /// Its participants, and the replicas that may have entered it late.
+    members: BTreeSet<NodeId>,
+}
+
 impl Replica {
+    /// The participants of the current epoch's round; `None` unless this replica is in an epoch.
+    pub(super) fn participants(&self) -> Option<&BTreeSet<NodeId>> {
+        let current = self.last_epoch.as_ref().filter(|_| matches!(self.phase, Phase::Active(_)));
+        current.map(|epoch| &epoch.participants)
+    }
+
     pub(super) fn begin_update(&mut self, now: Instant) {
         let (Phase::Exchange(exchange), Some(group)) =
             (std::mem::replace(&mut self.phase, Phase::Waiting), &self.group)
@@ -44,34 +58,34 @@ impl Replica {
             unreachable!("states are complete only in an exchange within a group");
         };
         let epoch = group.next_epoch(&exchange.states);
-        if !self.may_proceed(&exchange) {
-            if !self.demote_if_blank(&exchange, epoch) {
-                self.arm(now, self.exchange_timeout());
+        let verdict = self.decide_and_record(Round::Started(&exchange.states, exchange.proposal.as_ref()));
+        // An epoch that is not above this replica's promise can only come from a replayed or corrupt state.
+        if verdict != Verdict::Proceed || epoch <= self.promises.promised() {
+            if !matches!(&verdict, Verdict::Wiped(blanks) if self.demote_if_blank(&exchange, epoch, blanks)) {
+                self.arm(now, self.pacing.exchange_timeout(&self.settings));
             }
             return;
         }
         let states = exchange.states;
         let winner = sync::winner(&states);
-        let target = states[&winner].clone();
-        let catch_up = sync::catch_up(&target, &states[&self.settings.node]);
+        let target = &states[&winner];
+        let catch_up = sync::catch_up(target, &states[&self.settings.node]);
         tracing::debug!(node = %self.settings.node, %winner, %epoch, version = target.version, ?catch_up, "states");
         let electorate = exchange.proposal.map(|proposal| proposal.next);
         let is_winner = winner == self.settings.node;
         let mut timer = StepTimer::new(now);
-        timer.has_restarted = is_winner && self.leave_out_far_behind(&target, &states);
+        timer.has_restarted = is_winner && self.leave_out_far_behind(target, &states);
         let serves = is_winner && !timer.has_restarted;
-        let jobs = if serves { self.delta_jobs(&target, &states) } else { VecDeque::new() };
-        let window = self.transfer_window(&target, &states);
+        let jobs = if serves { self.delta_jobs(target, &states) } else { VecDeque::new() };
+        let window = self.transfer_window(target, &states);
         if window.is_some() && catch_up != CatchUp::Nothing {
-            self.behind_since.get_or_insert(now);
+            self.demotion.note_behind(now);
         }
         self.phase = Phase::Update(Box::new(Update {
             round: exchange.round,
-            participants: exchange.participants,
             states,
             timer,
             winner,
-            target,
             epoch,
             electorate,
             ready: BTreeSet::new(),
@@ -90,13 +104,7 @@ impl Replica {
         }));
         self.begin_catch_up();
         self.promise_if_due();
-        self.arm(now, self.update_timeout());
-    }
-
-    fn may_proceed(&mut self, Exchange { states, proposal, .. }: &Exchange) -> bool {
-        self.may_continue_with_blanks(states)
-            && self.may_succeed(proposal.as_ref(), states)
-            && self.may_follow_override(states)
+        self.arm(now, self.pacing.update_timeout(&self.settings));
     }
 
     /// Creates one shared delta transfer for all replicas whose history is a prefix of this one.
@@ -113,7 +121,7 @@ impl Replica {
     pub(super) fn history(&self) -> History {
         History {
             root: self.tree.root(),
-            epoch: self.epoch,
+            epoch: self.epoch(),
             chain: *self.log.chain(),
             epochs: self.epochs.clone(),
         }
@@ -122,7 +130,7 @@ impl Replica {
     fn begin_catch_up(&mut self) {
         let Phase::Update(update) = &self.phase else { return };
         let CatchUp::Index { common } = update.catch_up else { return };
-        let diverged = self.detect_divergence(update.winner, update.target.version, common);
+        let diverged = self.detect_divergence(update.winner, update.target().version, common);
         if let Phase::Update(update) = &mut self.phase {
             update.diverged = diverged;
         }
@@ -140,8 +148,8 @@ impl Replica {
         match update.adoption.take() {
             Some(adoption) => self.adopt(adoption),
             None if update.catch_up == CatchUp::Nothing => {
-                self.epoch = update.target.epoch;
-                self.epochs = update.target.epochs.clone();
+                self.promises.set_epoch(update.target().epoch);
+                self.epochs = update.target().epochs.clone();
                 self.builder.put_epochs(&self.epochs);
             }
             None => return,
@@ -154,8 +162,7 @@ impl Replica {
         let diverged = common == version && common == self.tree.version();
         if diverged {
             tracing::error!(node = %self.settings.node, %winner, version, "replicas diverged");
-            self.stats.divergences += 1;
-            self.outputs.push_back(Output::DivergenceDetected { node: winner, version });
+            self.report_divergence(winner, version);
         }
         diverged
     }
@@ -166,25 +173,24 @@ impl Replica {
         let device_electorate = self.device_electorate();
         let Phase::Update(update) = &mut self.phase else { return };
         update.done = true;
-        self.promised = update.epoch;
-        match (&update.target.report, update.catch_up) {
+        self.promises.promise(update.epoch);
+        match (&update.target().report, update.catch_up) {
             (Some(report), _) => {
                 self.lineage.clone_from(&report.lineage);
-                self.lineage.committed = fork::committed(&update.target, update.states.values());
+                self.lineage.committed = fork::committed(update.target(), update.states.values());
             }
             (None, CatchUp::Index { .. }) => self.lineage = Lineage::default(),
             // Without the winner's report, the overrides of its history are unknown.
             (None, CatchUp::Nothing | CatchUp::Delta) => self.lineage.origin = None,
         }
         self.lineage.follow(&self.log, &[]);
-        if let Some(electorate) = update.electorate.as_ref().or(device_electorate.as_ref()) {
+        if let Some(electorate) = update.electorate.clone().or(device_electorate) {
             let known = update.states.values().map(|state| &state.electorates);
-            self.electorates.promise(known, update.target.epoch, (update.epoch, electorate.clone()));
+            self.promises.expect(update.epoch, electorate, update.target().epoch, known);
         }
         self.builder.touch_meta();
-        let participants = update.participants.clone();
-        self.share_override(participants);
-        self.behind_since = None;
+        self.overriding.share(self.votes.of_group(), update.states.keys().copied());
+        self.demotion.note_caught_up();
     }
 
     /// Handles a message of the current round, after the exchange.
@@ -204,7 +210,7 @@ impl Replica {
             self.stats.messages_out_of_place += 1;
             return;
         }
-        self.arm(now, self.update_timeout());
+        self.arm(now, self.pacing.update_timeout(&self.settings));
         match message {
             Message::IndexRequest { sums, .. } => self.handle_index_request(from, &sums),
             Message::Want { last, inodes, .. } => self.handle_want(from, last, inodes),
@@ -223,7 +229,7 @@ impl Replica {
 
     fn is_in_round(&self, from: NodeId, round: RoundId) -> bool {
         let Phase::Update(update) = &self.phase else { return false };
-        update.round == round && update.participants.contains(&from)
+        update.round == round && update.states.contains_key(&from)
     }
 
     fn handle_index_request(&mut self, from: NodeId, sums: &[u64]) {
@@ -282,7 +288,7 @@ impl Replica {
         if first && kind != StreamKind::Entries {
             update.received = Received::default();
         }
-        self.has_seen_history |= !update.target.is_blank();
+        self.has_seen_history |= !update.target().is_blank();
         self.stats.transfer_bytes_received += bytes.len() as u64;
         if let Err(error) = update.received.add(bytes) {
             return self.cannot_catch_up(now, &error.to_string());
@@ -328,12 +334,12 @@ impl Replica {
 
     fn handle_ready(&mut self, now: Instant, from: NodeId, epoch: Epoch, checksum: Checksum) {
         let Phase::Update(update) = &mut self.phase else { return };
-        if (epoch, checksum) != (update.epoch, update.target.checksum) {
+        if (epoch, checksum) != (update.epoch, update.target().checksum) {
             self.stats.messages_out_of_place += 1;
             return;
         }
         update.ready.insert(from);
-        if update.ready.len() == update.participants.len() {
+        if update.ready.len() == update.states.len() {
             self.begin_epoch(now);
         }
     }
@@ -341,20 +347,18 @@ impl Replica {
     fn begin_epoch(&mut self, now: Instant) {
         let Phase::Update(update) = std::mem::replace(&mut self.phase, Phase::Waiting) else { return };
         assert!(update.done, "the Ready messages of all participants include this replica's");
-        let Update { epoch, electorate, participants, target, again, states, .. } = *update;
-        let reports = states.values().filter_map(|state| state.report.as_deref());
-        let lineage = self.lineage.clone().begin(epoch, target.version, reports.clone());
-        let mut lineage =
-            lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
-        lineage.anchor(&target, &participants, &self.receivers());
-        self.become_witness();
-        self.extend_overriding_group(&states);
-        self.may_demote = true;
+        let Update { epoch, electorate, winner, again, states, .. } = *update;
+        let (target, participants) = (&states[&winner], BTreeSet::from_iter(states.keys().copied()));
+        let lineage = self.lineage.clone().of_epoch(epoch, target, &states, &self.receivers());
+        self.votes.become_witness(self.reporting.tenure());
+        let members = self.members().to_vec();
+        self.overriding.extend(self.votes.of_group(), &members, &states);
+        self.demotion.allow();
         self.levels.agree(&participants);
-        self.update_doublings = 0;
-        // The winner then has the longest tail of the last epoch, since none of its members is absent.
-        let is_complete = self.begun.as_ref().is_some_and(|(last, _)| *last == target.epoch)
-            && self.epoch_members.is_subset(&participants);
+        self.pacing.note_completed_round();
+        // If no member of the last epoch is absent, the winner has its longest tail.
+        let is_whole = |last: &LastEpoch| last.epoch == target.epoch && last.members.is_subset(&participants);
+        let is_complete = self.last_epoch.as_ref().is_some_and(is_whole);
         self.activate(EpochStart { lineage, epoch, electorate, participants }, 0, false);
         if again {
             self.arm(now, std::time::Duration::ZERO);
@@ -368,17 +372,15 @@ impl Replica {
     /// Enters an epoch without having taken part in its round. The tree must be the epoch's at `position`; it is stored in one
     /// batch with the epoch.
     pub(super) fn enter_late(&mut self, start: EpochStart, position: u64) {
-        self.promised = start.epoch;
+        self.promises.promise(start.epoch);
         self.activate(start, position, true);
         self.resolve_requests(false);
     }
 
     fn activate(&mut self, start: EpochStart, position: u64, is_late: bool) {
         let EpochStart { lineage, epoch, electorate, participants } = start;
-        self.epoch = epoch;
-        let stored = electorate.clone().or_else(|| self.device_electorate());
-        self.electorates = Electorates(stored.into_iter().map(|it| (epoch, it)).collect());
-        self.edited_in.take_if(|_| lineage.local_edit.is_some() && self.reported.local_edit.is_some());
+        self.promises.enter(epoch, electorate.clone().or_else(|| self.device_electorate()));
+        self.reporting.note_epoch(&lineage);
         self.lineage = lineage;
         self.lineage.follow(&self.log, &[]);
         self.staging.release(&mut self.builder, &self.tree);
@@ -387,7 +389,6 @@ impl Replica {
         self.reason = Reason::EpochBegan(epoch);
         let ledger = Ledger::starting_at(position, self.tree.version(), self.tree.checksum());
         self.phase = Phase::Active(Box::new(Active {
-            epoch,
             ledger: ledger.with_electorate(electorate),
             reports: Reports::default(),
             parts: BTreeMap::new(),
@@ -397,12 +398,10 @@ impl Replica {
             confirmations: Confirmations::default(),
         }));
         self.start_at = None;
-        self.behind_since = None;
-        self.exchange_timeouts = 0;
-        self.delivery = DeliveryTime::default();
-        (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);
-        self.epoch_members = self.receivers().into_iter().collect();
-        self.begun = Some((epoch, participants));
+        self.demotion.note_caught_up();
+        self.pacing.begin_series();
+        self.last_epoch =
+            Some(LastEpoch { epoch, participants, members: self.receivers().into_iter().collect() });
         self.recount();
     }
 }

@@ -212,7 +212,7 @@ impl Replica {
             if learner.leaves_at.is_none() {
                 learner.timed_out();
                 self.download_failed(now, "the source did not respond");
-            } else if self.in_flight.is_some() {
+            } else if self.disk.is_busy() {
                 // It would only stall the round.
                 learner.leaves_at = Some(now + self.settings.step);
             } else {
@@ -224,7 +224,7 @@ impl Replica {
         let Phase::Learning(learner) = &mut self.phase else { return };
         if let Some(fetched) = &mut learner.fetched {
             // The others would wait for a slow disk after the promotion.
-            if self.in_flight.is_none() && !std::mem::replace(&mut fetched.is_promotion_requested, true) {
+            if !self.disk.is_busy() && !std::mem::replace(&mut fetched.is_promotion_requested, true) {
                 self.request_promotion();
             }
             return;
@@ -260,8 +260,7 @@ impl Replica {
         let Phase::Learning(learner) = &mut self.phase else { return };
         let source = learner.sources.current();
         learner.sources.request_sent();
-        self.transfers += 1;
-        let transfer = self.settings.incarnation.wrapping_add(self.transfers);
+        let transfer = self.settings.incarnation.wrapping_add(self.staging.next_transfer());
         let sums = if learner.compares_all { Vec::new() } else { bucket_sums(&self.tree) };
         let log_end = Some(LogEnd { version: self.log.tip(), chain: *self.log.chain() });
         let query = Query::Open { epoch: learner.start.epoch, log_end, sums };
@@ -394,8 +393,7 @@ impl Replica {
 
     fn snapshot_does_not_apply(&mut self, now: Instant, source: NodeId, problem: &AdoptError) {
         tracing::error!(node = %self.settings.node, %problem, "the snapshot does not apply to this replica");
-        self.stats.divergences += 1;
-        self.outputs.push_back(Output::DivergenceDetected { node: source, version: self.tree.version() });
+        self.report_divergence(source, self.tree.version());
         let Phase::Learning(learner) = &mut self.phase else { return };
         learner.diverged = true;
         if std::mem::replace(&mut learner.compares_all, true) {
