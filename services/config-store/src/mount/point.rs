@@ -7,6 +7,7 @@ use std::{
 };
 
 use nix::mount::{MntFlags, umount2};
+use quorate_formats::syntax::mounts::{Entry, entries, unescape};
 
 /// The source name of our mounts in the mount table.
 pub(super) const SOURCE: &str = "quorate";
@@ -72,33 +73,38 @@ pub(super) fn abort(path: &Path) -> nix::Result<()> {
 
 /// The device of our mount at this path, as seen by a process or thread below `/proc`.
 pub(super) fn own_device(process: &str, path: &Path) -> Option<String> {
-    device(process, |mount| mount.at == path && mount.source == SOURCE)
+    device(process, |mount| is_at(mount, path) && mount.source == SOURCE)
 }
 
 /// The device, as `major:minor`, of what is mounted here.
 pub(super) fn device_at(path: &Path) -> Option<String> {
-    device("self", |mount| mount.at == path)
+    device("self", |mount| is_at(mount, path))
 }
 
 /// The device of a mount that a process uses: each namespace and each bind mount has another id for the same one.
 pub(super) fn device_of(pid: u32, id: u64) -> Option<String> {
+    let id = id.to_string();
     device("self", |mount| mount.id == id).or_else(|| device(&pid.to_string(), |mount| mount.id == id))
 }
 
-fn device(process: &str, wanted: impl Fn(&Mounted) -> bool) -> Option<String> {
+fn device(process: &str, wanted: impl Fn(&Entry<'_>) -> bool) -> Option<String> {
     let mounts = fs::read(format!("/proc/{process}/mountinfo")).ok()?;
-    String::from_utf8_lossy(&mounts).lines().rev().filter_map(parse).find(wanted).map(|mount| mount.device)
+    entries(&String::from_utf8_lossy(&mounts)).rfind(wanted).map(|mount| mount.device.to_owned())
+}
+
+fn is_at(mount: &Entry<'_>, path: &Path) -> bool {
+    Path::new(&unescape(mount.point)) == path
 }
 
 fn take_over(path: &Path) -> Result<(), PointError> {
     for _ in 0..LAYERS_MAX {
         let mounts = fs::read_to_string("/proc/self/mountinfo")
             .map_err(|source| PointError::Directory { path: path.to_owned(), source })?;
-        let Some(mount) = mounts.lines().rev().filter_map(parse).find(|mount| mount.at == path) else {
+        let Some(mount) = entries(&mounts).rfind(|mount| is_at(mount, path)) else {
             return Ok(());
         };
         if mount.source != SOURCE {
-            return Err(PointError::Occupied { path: path.to_owned(), source_name: mount.source });
+            return Err(PointError::Occupied { path: path.to_owned(), source_name: unescape(mount.source) });
         }
         tracing::info!(path = %path.display(), "taking over the mount of an earlier configd");
         detach(path).map_err(|source| PointError::StaleMount { path: path.to_owned(), source })?;
@@ -120,63 +126,9 @@ fn check_empty(path: &Path) -> Result<(), PointError> {
     Err(PointError::NotEmpty { path: path.to_owned(), names: names.join(", ") })
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct Mounted {
-    id: u64,
-    device: String,
-    at: PathBuf,
-    source: String,
-}
-
-/// A line of `/proc/self/mountinfo`. Source: proc_pid_mountinfo(5).
-fn parse(line: &str) -> Option<Mounted> {
-    let (head, tail) = line.split_once(" - ")?;
-    let at = unescape(head.split(' ').nth(4)?);
-    let source = unescape(tail.split(' ').nth(1)?);
-    let id = head.split(' ').next()?.parse().ok()?;
-    let device = head.split(' ').nth(2)?.to_owned();
-    Some(Mounted { id, device, at: at.into(), source })
-}
-
-/// Decodes spaces, newlines and backslashes, which are escaped as `\` and three octal digits.
-fn unescape(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, behind)) = rest.split_first() {
-        let code = (first == b'\\').then(|| behind.get(..3)).flatten();
-        let code = code.and_then(|digits| std::str::from_utf8(digits).ok());
-        match code.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &behind[3..];
-            }
-            None => {
-                bytes.push(first);
-                rest = behind;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
-
-    #[test]
-    fn a_mountinfo_line_is_parsed() {
-        let line = "61 28 0:45 / /tmp/a\\040b/etc/pve rw,nosuid - fuse quorate rw,user_id=0,group_id=0";
-        let mounted = Mounted {
-            id: 61,
-            device: "0:45".to_owned(),
-            at: "/tmp/a b/etc/pve".into(),
-            source: "quorate".to_owned(),
-        };
-        assert_eq!(parse(line), Some(mounted));
-        assert_eq!(parse("61 28 0:45 /"), None);
-    }
 
     #[test]
     fn a_missing_mount_point_is_created() {
@@ -200,19 +152,5 @@ mod tests {
         let path = dir.path().join("pve");
         fs::write(&path, "").expect("writable");
         assert!(matches!(prepare(&path), Err(PointError::Directory { .. })));
-    }
-
-    proptest! {
-        #[test]
-        fn no_line_makes_the_parser_panic(line in "\\PC{0,60}") {
-            let _ = parse(&line);
-        }
-
-        #[test]
-        fn every_path_is_read_back(path in "/[ -~]{0,20}") {
-            let escaped = path.replace('\\', "\\134").replace(' ', "\\040");
-            let line = format!("1 2 0:3 / {escaped} rw - fuse quorate rw");
-            prop_assert_eq!(parse(&line).map(|mount| mount.at), Some(PathBuf::from(path)));
-        }
     }
 }

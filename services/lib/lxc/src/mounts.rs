@@ -7,6 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate_formats::syntax::mounts::unescape;
+pub(crate) use quorate_formats::syntax::mounts::{Entry, entries};
+
 /// File systems whose client is in the kernel, and outlives the processes of a container.
 const NETWORK_FILE_SYSTEMS: [&str; 5] = ["ceph", "cifs", "nfs", "nfs4", "smb3"];
 
@@ -16,34 +19,6 @@ const VOLUMES: &str = "quorate-rootfs/volumes";
 /// The `mountinfo` of a PID or of `self`.
 pub(crate) fn read(process: impl Display) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&fs::read(format!("/proc/{process}/mountinfo"))?).into_owned())
-}
-
-/// A line of `mountinfo`.
-pub(crate) struct Entry<'a> {
-    /// `MAJOR:MINOR`. A bind mount has that of its source.
-    pub(crate) device: &'a str,
-    /// The mounted directory of the file system.
-    root: &'a str,
-    /// With octal escapes.
-    pub(crate) point: &'a str,
-    pub(crate) kind: &'a str,
-    is_writable: bool,
-}
-
-pub(crate) fn entries(mountinfo: &str) -> impl Iterator<Item = Entry<'_>> {
-    mountinfo.lines().filter_map(|line| {
-        let (fields, file_system) = line.split_once(" - ")?;
-        let [_, _, device, root, point, options, ..] = fields.split(' ').collect::<Vec<_>>()[..] else {
-            return None;
-        };
-        Some(Entry {
-            device,
-            root,
-            point,
-            kind: file_system.split(' ').next()?,
-            is_writable: options.starts_with("rw"),
-        })
-    })
 }
 
 fn devices(mountinfo: &str) -> BTreeSet<&str> {
@@ -110,15 +85,10 @@ pub(crate) fn shares(container: &str, monitor: &str, host: &str) -> BTreeMap<Str
         if is_share {
             shares
                 .entry(entry.device.to_owned())
-                .or_insert_with(|| Share { point: unescape(entry.point), is_of_host });
+                .or_insert_with(|| Share { point: unescape(entry.point).into(), is_of_host });
         }
     }
     shares
-}
-
-/// The kernel escapes exactly these characters.
-fn unescape(point: &str) -> PathBuf {
-    point.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\").into()
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 //! | `plugin.rs` | the interface |
 //! | `datasets.rs` | the interface for sending and receiving snapshots |
 //! | `host.rs` | what a plugin needs from its node |
-//! | `tool.rs` | running a tool with a deadline |
+//! | `tool.rs` | a storage tool's command line, in which no value can become an option |
 //! | `tracking.rs` | finding the tools that outlive their daemon |
 //! | `names.rs` | the names of volumes and snapshots on LVM, ZFS and RBD |
 //! | `dir/` | the plugin for directories, NFS and CIFS |

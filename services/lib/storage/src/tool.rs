@@ -1,4 +1,4 @@
-//! Running a storage's command-line tool with a deadline.
+//! A storage's command-line tool, which `quorate_program` runs and [`tracking`] marks.
 //!
 //! Options are `&'static str`, so text from a user or from `storage.cfg` can only be a value, and no value may begin with `-`.
 

@@ -103,7 +103,7 @@ pub fn list_digest(sections: &[Section], kind: SectionKind) -> String {
 fn digest<'a>(lines: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let mut hash = Sha256::new();
     lines.for_each(|(text, comment)| hash.update(format!("{text}#{comment}\n")));
-    hash.finalize()[..20].iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+    data_encoding::HEXLOWER.encode(&hash.finalize()[..20])
 }
 
 /// A file. Lines that no edit concerns keep their bytes, except that UTF-16 becomes UTF-8.

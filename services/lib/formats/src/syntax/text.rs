@@ -1,6 +1,6 @@
 //! Lines, lists and percent-encoded free text.
 
-use std::fmt::Write as _;
+use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// The byte order mark, which some editors put at the start of a file.
 pub const BOM: char = '\u{feff}';
@@ -59,36 +59,15 @@ pub fn single_line(value: &str) -> String {
 /// Encodes free text. `%`, `:`, control and non-ASCII bytes become `%XX`, and so do trailing blanks, which readers drop.
 #[must_use]
 pub fn percent_encode(text: &str) -> String {
-    let trailing_blanks = text.trim_end_matches([' ', '\t']).len();
-    let mut encoded = String::with_capacity(text.len());
-    for (index, byte) in text.bytes().enumerate() {
-        if matches!(byte, b'\t' | b' '..=b'~') && !matches!(byte, b'%' | b':') && index < trailing_blanks {
-            encoded.push(byte.into());
-        } else {
-            let _ = write!(encoded, "%{byte:02X}");
-        }
-    }
-    encoded
+    const ESCAPED: &AsciiSet = &CONTROLS.remove(b'\t').add(b'%').add(b':');
+    let (text, blanks) = text.split_at(text.trim_end_matches([' ', '\t']).len());
+    utf8_percent_encode(text, ESCAPED).chain(utf8_percent_encode(blanks, NON_ALPHANUMERIC)).collect()
 }
 
 /// Decodes `%XX`. A `%` without two hex digits is literal, and invalid UTF-8 is replaced.
 #[must_use]
 pub fn percent_decode(text: &str) -> String {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        if let [b'%', high, low, after @ ..] = rest
-            && let Some((high, low)) = digit(high).zip(digit(low))
-        {
-            decoded.push((high * 16 + low) as u8);
-            rest = after;
-        } else {
-            decoded.push(*first);
-            rest = tail;
-        }
-    }
-    String::from_utf8_lossy(&decoded).into_owned()
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// Whether two words differ by at most one added, missing or changed letter, or by two swapped ones.

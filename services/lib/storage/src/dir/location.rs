@@ -2,7 +2,10 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use quorate_formats::{storage::Storage, syntax::property::boolean};
+use quorate_formats::{
+    storage::Storage,
+    syntax::{mounts::unescape, property::boolean},
+};
 
 /// Keys that decide which files a volume ID refers to. Proxmox VE takes the first line of a repeated key and release 0.1.0 the last,
 /// so either value may be the one that the guests' disks depend on.
@@ -110,10 +113,6 @@ impl Mount {
             .filter(|mount| path.starts_with(&mount.point))
             .max_by_key(|mount| mount.point.components().count())
     }
-}
-
-fn unescape(field: &str) -> String {
-    field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }
 
 #[cfg(test)]

@@ -10,8 +10,7 @@ pub mod pending;
 #[cfg(test)]
 mod tests;
 
-use std::fmt::Write as _;
-
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quorate_types::Vmid;
 
 use self::ipconfig::IpConfig;
@@ -145,15 +144,8 @@ pub fn check_single_drive(config: &VmConfig) -> Result<(), KeyError> {
 /// The value of `sshkeys` for the content of an `authorized_keys` file.
 #[must_use]
 pub fn encode_ssh_keys(file: &str) -> String {
-    let mut encoded = String::new();
-    for byte in file.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            encoded.push(byte.into());
-        } else {
-            let _ = write!(encoded, "%{byte:02X}");
-        }
-    }
-    encoded
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(file, ESCAPED).to_string()
 }
 
 /// The keys in a value of `sshkeys`, without blank lines and comments.
