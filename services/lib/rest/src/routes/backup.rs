@@ -129,7 +129,7 @@ async fn run(c: Context) -> Result<Value> {
         notes: notes.join("\\"),
         stop_timeout_ms: c.uint::<u64>("stopwait")?.unwrap_or(0).saturating_mul(60_000),
         protected: c.flag("protected"),
-        // They are passed as hints, so that an older node logs that it ignores them.
+        // These keys are passed as hints.
         notification: Vec::new(),
     };
     let hint = |key: &str| Some(ConfigEntry { key: key.to_owned(), value: c.str(key)?.to_owned() });

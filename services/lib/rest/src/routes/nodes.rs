@@ -60,12 +60,10 @@ async fn status(c: Context) -> Result<Value> {
         UsageServiceClient::new(c.channel()).get_node_status(GetNodeStatusRequest {}).await?.into_inner();
     let usage = status.usage.unwrap_or_default();
     let load: Vec<String> = usage.load_averages.iter().map(|load| format!("{load:.2}")).collect();
-    // An older node reports neither its architecture nor its firmware.
-    let machine = Some(&status.machine).filter(|machine| !machine.is_empty());
-    let boot = machine.map(|_| match status.efi {
+    let boot = match status.efi {
         true => json!({ "mode": "efi", "secureboot": flag(status.secure_boot) }),
         false => json!({ "mode": "legacy-bios" }),
-    });
+    };
     Ok(object(json!({
         "boot-info": boot,
         // Clients require an integer, which is always 0 in Proxmox VE.
@@ -76,7 +74,7 @@ async fn status(c: Context) -> Result<Value> {
         "loadavg": load,
         "kversion": format!("Linux {} {}", status.kernel_release, status.kernel_version),
         "current-kernel": object(json!({
-            "sysname": "Linux", "release": status.kernel_release, "version": status.kernel_version, "machine": machine,
+            "sysname": "Linux", "release": status.kernel_release, "version": status.kernel_version, "machine": status.machine,
         })),
         "pveversion": format!("pve-manager/{}/quorate-{}", crate::API_VERSION, status.version),
         "cpuinfo": { "cpus": usage.cpus, "cores": status.cpu_cores, "sockets": status.cpu_sockets, "model": status.cpu_model },
