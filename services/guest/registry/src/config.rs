@@ -11,8 +11,6 @@ use crate::{Error, Registry};
 pub const CREATE_LOCK: &str = "create";
 /// The config lock of a mounted container.
 pub const MOUNT_LOCK: &str = "mounted";
-/// The configuration key with the ID of the migration that holds the lock.
-pub const MIGRATION_ID: &str = "migrationid";
 
 /// A guest configuration with the version that it was read at, for compare-and-swap.
 #[derive(Debug, Clone)]

@@ -10,6 +10,7 @@ use tonic::Code;
 
 use crate::MOUNT_LOCK;
 
+pub use guest_core::admission::Rejection;
 pub use guestd_container::Error as ContainerError;
 pub use guestd_host::Error as HostError;
 pub use guestd_qemu::Error as VmError;
@@ -71,6 +72,12 @@ pub enum Error {
     /// The guest is not running.
     #[error("guest {0} is not running; start it first")]
     NotRunning(u32),
+    /// The guest may not be removed.
+    #[error("guest {0} is protected; to remove it, first set 'protection' to 0")]
+    Protected(u32),
+    /// The guest is a template.
+    #[error("guest {0} is a template: it cannot be started and its disks are read-only; use a clone of it")]
+    Template(u32),
     /// Another node may run the guest.
     #[error(
         "guest {vmid} may still be running on node '{node}', which holds its lease: start that node, which \
@@ -256,6 +263,8 @@ impl Error {
             }
             Self::Running(id) => (FailedPrecondition, Reason::GuestRunning, vec![vmid(id)]),
             Self::NotRunning(id) => (FailedPrecondition, Reason::GuestStopped, vec![vmid(id)]),
+            Self::Protected(id) => (FailedPrecondition, Reason::GuestProtected, vec![vmid(id)]),
+            Self::Template(id) => (FailedPrecondition, Reason::GuestIsTemplate, vec![vmid(id)]),
             Self::LeaseInvalid(id) => {
                 (FailedPrecondition, Reason::LeaseHeld, vec![vmid(id), ("node", String::new())])
             }
@@ -306,6 +315,16 @@ fn command_hint(is: GuestKind, vmid: u32) -> String {
             format!(
                 "use 'pct', for example 'pct status {vmid}'; containers do not support every VM operation"
             )
+        }
+    }
+}
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Locked(vmid, lock) => Self::Locked { vmid: vmid.get(), lock },
+            Rejection::Template(vmid) => Self::Template(vmid.get()),
+            Rejection::Protected(vmid) => Self::Protected(vmid.get()),
         }
     }
 }
@@ -388,7 +407,7 @@ macro_rules! wrap_errors {
     ($wrapper:ty) => {
         $crate::wrap_errors!(
             $wrapper: Error, VolumeError, VmError, ContainerError, HostError, VolumeIdError, KeyError, ReadError, VmidError,
-            ClientError, Status
+            ClientError, Status, Rejection
         );
 
         impl From<$wrapper> for $crate::error::Status {

@@ -39,8 +39,10 @@ mod write;
 
 use quorate_types::GuestKind;
 
+pub use guest_core::admission::MIGRATION_ID;
+
 pub use self::{
-    config::{CREATE_LOCK, LoadedConfig, MIGRATION_ID, MOUNT_LOCK, parse_config},
+    config::{CREATE_LOCK, LoadedConfig, MOUNT_LOCK, parse_config},
     error::Error,
     rpc::{ResponseStream, run_to_completion, stream_task},
     state::Registry,

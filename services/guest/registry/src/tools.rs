@@ -40,6 +40,11 @@ const MESSAGE_LINES: usize = 4;
 pub struct Orphans(Mutex<Vec<(Vec<Vmid>, CancellationToken)>>);
 
 impl Orphans {
+    /// Records a tool that works on volumes of these guests until `exited` is cancelled.
+    pub fn add(&self, vmids: Vec<Vmid>, exited: CancellationToken) {
+        self.0.lock().push((vmids, exited));
+    }
+
     /// Waits until none works on a volume of these guests. This has no deadline, so no request may depend on it.
     pub async fn wait_for(&self, is_wanted: impl Fn(Vmid) -> bool) {
         let all = self.0.lock().clone();
@@ -73,7 +78,7 @@ impl Orphans {
         }
         let (pid, command, exited) = (orphan.pid, orphan.command_line(), CancellationToken::new());
         tracing::info!(pid, command, "waiting for the storage tool of an interrupted operation");
-        self.0.lock().push((orphan.vmids.clone(), exited.clone()));
+        self.add(orphan.vmids.clone(), exited.clone());
         tokio::spawn(async move {
             while orphan.is_running() {
                 sleep(POLL_INTERVAL).await;
@@ -134,7 +139,7 @@ pub async fn reattach_all(registry: &Registry) {
         let guest_lock = registry.lock_guest(vmid).await;
         tracing::info!(vmid = vmid.get(), "waiting for the file system tool of an interrupted resize");
         let exited = CancellationToken::new();
-        registry.orphans.0.lock().push((vec![vmid], exited.clone()));
+        registry.orphans.add(vec![vmid], exited.clone());
         tokio::spawn(async move {
             while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
                 sleep(POLL_INTERVAL).await;
@@ -145,5 +150,65 @@ pub async fn reattach_all(registry: &Registry) {
             drop(guest_lock);
             exited.cancel();
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_storage::tracking::Mark;
+    use test_support::wait;
+
+    use super::*;
+    use crate::testing::{FakeStore, registry};
+
+    const DEADLINE: Duration = Duration::from_secs(120);
+
+    #[tokio::test]
+    async fn a_storage_tool_of_an_earlier_guestd_is_awaited_without_the_guest_lock() {
+        let configd = FakeStore::default();
+        let (_root, registry) = registry("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", "exec sleep 600", "pve/vm-100-disk-0"]).kill_on_drop(true);
+        let mut mark = Mark::attach_in(&directory(&registry), command.as_std_mut());
+        let mut child = command.spawn().unwrap();
+        mark.started(child.id().unwrap());
+        // Only the tool has the lock now.
+        drop(command);
+
+        reattach_all(&registry).await;
+
+        assert!(registry.try_lock_guest(vmid).is_some());
+        timeout(DEADLINE, registry.orphans.wait_for(|owner| owner != vmid)).await.unwrap();
+        assert!(timeout(POLL_INTERVAL * 3, registry.orphans.wait_for(|owner| owner == vmid)).await.is_err());
+        child.kill().await.unwrap();
+        timeout(DEADLINE, registry.orphans.wait_for(|owner| owner == vmid)).await.unwrap();
+        assert_eq!(fs::read_dir(directory(&registry)).unwrap().count(), 0);
+    }
+
+    #[tokio::test]
+    async fn an_abandoned_tool_completes_and_keeps_its_guest_locked_until_then() {
+        let configd = FakeStore::default();
+        let (root, registry) = registry("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let [gate, done] = ["gate", "done"].map(|name| root.path().join(name));
+        let script = r#": >"$0"; while [ -e "$0" ]; do sleep 0.05; done; echo message && : >"$1""#;
+        let arguments = [OsStr::new("-c"), OsStr::new(script), gate.as_os_str(), done.as_os_str()];
+        let started = wait::poll("the tool", DEADLINE, async || gate.metadata().map(drop));
+        tokio::select! {
+            ended = run(&registry, vmid, "sh", &arguments) => panic!("it has ended early: {ended:?}"),
+            waited = started => waited.unwrap(),
+        }
+
+        reattach_all(&registry).await;
+        assert!(timeout(POLL_INTERVAL * 3, registry.lock_guest(vmid)).await.is_err());
+        assert!(registry.try_lock_guest(Vmid::try_from(101).unwrap()).is_some());
+        fs::remove_file(&gate).unwrap();
+        let _guest_lock = timeout(DEADLINE, registry.lock_guest(vmid)).await.unwrap();
+        assert!(done.exists());
+
+        let arguments = ["-c", "echo one; echo two >&2; exit 1"].map(OsStr::new);
+        assert_eq!(run(&registry, vmid, "sh", &arguments).await.unwrap_err(), "sh failed: one; two");
+        assert_eq!(fs::read_dir(directory(&registry)).unwrap().count(), 0);
     }
 }

@@ -6,12 +6,14 @@
 //! | file | holds |
 //! |---|---|
 //! | `task.rs` | the operations that copy disks |
+//! | `locks.rs` | the config locks and snapshots that operations own |
 //! | `round.rs` | the execution of the reconciler's steps |
 //! | `recovery.rs` | the records that a crash or a failed round has left |
 //! | `space.rs` | the free space that a copy leaves to the guests |
 //! | `drain.rs` | the wait for tasks when guestd stops |
 
 pub mod drain;
+mod locks;
 pub mod recovery;
 mod round;
 pub mod space;
@@ -26,7 +28,11 @@ use crate::{Error, GuestLock, LoadedConfig, Registry, WriteGuard};
 
 pub use guestd_volumes::Operation;
 
-pub use self::{round::Report, task::Task};
+pub use self::{
+    locks::{check_settled, lock, mark_snapshot, unlock},
+    round::Report,
+    task::Task,
+};
 
 /// Why a step that changes a guest can rely on its lock and its configuration.
 const SEEN: &str = "the reconciler changes only a guest that it has seen";

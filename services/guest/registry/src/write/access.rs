@@ -8,6 +8,7 @@ use quorate_formats::guest::VmConfig;
 use quorate_types::Vmid;
 use tokio::sync::OwnedMutexGuard;
 
+use super::{Change, Write, Writer};
 use crate::{Error, LoadedConfig};
 
 /// The in-memory lock that serializes the operations on one guest. It is released when the last clone is dropped.
@@ -52,5 +53,10 @@ impl WriteAccess {
     /// The guest.
     pub fn vmid(&self) -> Vmid {
         self.lock.vmid
+    }
+
+    /// The write that replaces `loaded` by `config`.
+    pub fn replace<'a>(&'a self, loaded: &'a LoadedConfig, config: &'a VmConfig) -> Write<'a> {
+        Write::new(Writer::Owner(self), loaded, Change::Replace(config))
     }
 }
