@@ -2,6 +2,7 @@
 
 use std::{io, path::PathBuf};
 
+use guest_core::admission::Rejection;
 use guestd_qemu::qmp::QmpError;
 use quorate_daemon::{status, telemetry::chain};
 use quorate_formats::guest::{ReadError, config::ConfigError, keys::KeyError, volume};
@@ -323,7 +324,7 @@ impl From<ReadError> for Error {
 
 /// What to do about a config lock that its operation has left behind.
 fn lock_remedy(vmid: u32, lock: &str) -> String {
-    if lock == crate::ops::disk::mount::LOCK {
+    if lock == crate::admit::MOUNT_LOCK {
         return format!("'pct unmount {vmid}' ends it");
     }
     if lock == quorate_formats::guest::config::ROLLBACK_LOCK {
@@ -512,6 +513,16 @@ fn snapshot_obstacle(disks: &[String]) -> String {
     match disks {
         [] => "it has no disk to store the memory state".to_owned(),
         disks => format!("snapshots need LVM-thin, ZFS, RBD or qcow2 disks; not qcow2: {}", disks.join(", ")),
+    }
+}
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Locked(vmid, lock) => Self::Locked { vmid: vmid.get(), lock },
+            Rejection::Template(vmid) => Self::Template(vmid.get()),
+            Rejection::Protected(vmid) => Self::Protected(vmid.get()),
+        }
     }
 }
 

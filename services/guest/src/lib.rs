@@ -16,6 +16,7 @@
 //! |---|---|
 //! | `grpc/` | the services, and which calls are recorded as tasks |
 //! | `ops/` | the operations, each with its VM and container variant |
+//! | `admit/` | the checks that precede every operation, and the writes that it may then make |
 //! | `engine/`, `task.rs` | an operation's record, commit and recovery; its progress and cancellation |
 //! | `checks/` | checks of web sessions, settings, firewall rules and the failover capacity |
 //! | `registry/` | `Guests`: configurations, locks, leases and running guests |
@@ -26,6 +27,7 @@
 //! | `findings/` | faults of guests and storages, for `pvecm doctor` |
 //! | `error.rs`, `metrics.rs` | errors and metrics |
 
+mod admit;
 mod boot;
 mod checks;
 mod engine;

@@ -2,6 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | [`admission`] | whether an operation on a guest may begin |
 //! | [`command_line`] | QEMU's command line for a VM |
 //! | [`live`] | the changes that a running VM can take |
 //! | [`tap`], [`balloon`] | a VM's ports on the host's bridges; automatic ballooning |
@@ -15,6 +16,7 @@
 //!
 //! Sources: qm.conf(5), pct.conf(5); QEMU's QMP reference and invocation.
 
+pub mod admission;
 pub mod archive;
 pub mod balloon;
 pub mod cloud_init;

@@ -1,12 +1,11 @@
 //! The I/O of the operation engine; `engine_core` decides. See `services/guest/engine/core/README.md`.
 //!
-//! An operation is a future that is given to [`run`]. It changes its guest's configuration only through this module, which writes
+//! An operation is a future that is given to [`run`]. It changes its guest's configuration only through an `Admitted`, which writes
 //! the record in the same transaction, and has no cleanup of its own.
 //!
 //! | file | holds |
 //! |---|---|
 //! | `writes.rs` | locks and commits |
-//! | `reservation.rs` | the VMID of a guest that is created or overwritten |
 //! | `round.rs` | the execution of the reconciler's steps |
 //! | `recovery.rs` | the records that a crash or a failed round has left |
 //! | `space.rs` | the free space that a copy leaves to the guests |
@@ -14,7 +13,6 @@
 
 pub(crate) mod drain;
 pub(crate) mod recovery;
-mod reservation;
 mod round;
 pub(crate) mod space;
 #[cfg(test)]
@@ -25,17 +23,13 @@ use std::sync::Arc;
 
 use engine_core::Reconciler;
 
-use crate::{error::Error, registry::Guests};
+use crate::registry::Guests;
 
 pub(crate) use guestd_volumes::Operation;
 
 pub(crate) use self::{
-    reservation::Reservation,
     round::{GuestLock, Report},
-    writes::{
-        Permissions, commit, commit_before_start, commit_found, load, lock, lock_to_read, mark_snapshot,
-        transact, unlock,
-    },
+    writes::{Permissions, lock, mark_snapshot, transact, unlock, write},
 };
 
 /// The config lock of a guest that gets new volumes.
@@ -53,21 +47,6 @@ pub(crate) fn run<T>(
         let result = work.await;
         settle(guests, operation, GuestLock::Take).await;
         result
-    }
-}
-
-/// Like [`run`], under the guest lock. Returns the report too, for an operation whose work is done after its commit.
-pub(crate) fn run_locked<T>(
-    guests: &Arc<Guests>,
-    operation: &Operation,
-    work: impl Future<Output = Result<T, Error>>,
-) -> impl Future<Output = Result<(T, Report), Error>> {
-    let work = Box::pin(work);
-    async move {
-        let guest_lock = guests.lock_guest(operation.vmid()).await;
-        let result = work.await;
-        let report = settle(guests, operation, GuestLock::Held(guest_lock)).await;
-        Ok((result?, report))
     }
 }
 

@@ -13,6 +13,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::{CREATE_LOCK, Operation, Permissions, writes};
 use crate::{
+    admit::{Admitted, Caller, Intent, admit_holding},
     error::{Error, VolumeError},
     ops::{
         backup::stop_mode,
@@ -190,7 +191,7 @@ impl Round<'_> {
                 }
             }
             Action::Start => {
-                stop_mode::restart(guests, operation.vmid()).await?;
+                stop_mode::restart(guests, operation.vmid(), self.guest_lock()).await?;
                 if let Some(warning) = cold_start_warning(then.phase, &self.take_config().config) {
                     guests.cluster_log(Priority::Warning, format!("guest {}: {warning}", then.vmid)).await;
                 }
@@ -206,11 +207,10 @@ impl Round<'_> {
             Action::MakeBases(volumes) => {
                 let listed: Vec<VolumeId> = volumes.iter().cloned().collect();
                 guests.volumes.check_removable(operation.vmid(), &listed).await?;
-                templates::rename_to_bases(guests, operation.vmid(), volumes).await?;
+                templates::rename_to_bases(&mut self.admit(Intent::Configure).await?, volumes).await?;
             }
             Action::RollBack { name, start } => {
-                let kind = self.take_config().kind;
-                snapshot::roll_back_holding_lock(guests, operation, kind, &name, start).await?;
+                snapshot::revert(&mut self.admit(Intent::RollBack).await?, operation, &name, start).await?;
                 let message =
                     format!("guest {}: the interrupted rollback to '{name}' was completed", then.vmid);
                 guests.cluster_log(Priority::Notice, message).await;
@@ -240,6 +240,14 @@ impl Round<'_> {
             operation.save(then).await?;
         }
         Ok(())
+    }
+
+    fn guest_lock(&self) -> &OwnedMutexGuard<()> {
+        self.guest_lock.as_ref().expect("a round holds the guest lock when it changes the guest")
+    }
+
+    async fn admit(&self, intent: Intent) -> Result<Admitted<'_>, Error> {
+        admit_holding(self.guests, self.operation.vmid(), self.guest_lock(), intent, Caller::Recovery).await
     }
 
     fn take_config(&mut self) -> LoadedConfig {

@@ -2,6 +2,7 @@
 
 use std::{fs, path::PathBuf};
 
+use quorate_client::Transaction;
 use quorate_daemon::{Daemon, NodeConfig};
 use quorate_formats::{
     guest::{VmConfig, VolumeId},
@@ -10,13 +11,42 @@ use quorate_formats::{
 use quorate_types::{GuestKind, Vmid};
 
 use super::*;
-use crate::testing::{FakeStore, guests};
+use crate::{
+    admit::{Reservation, lock_to_read},
+    error::Error,
+    registry::LoadedConfig,
+    testing::{FakeStore, guests},
+};
 
 const HERE: &str = "nodes/hp1/qemu-server/100.conf";
 const THERE: &str = "nodes/hp2/qemu-server/100.conf";
 
 fn vmid() -> Vmid {
     Vmid::try_from(100).unwrap()
+}
+
+async fn commit(
+    guests: &Guests,
+    operation: &Operation,
+    loaded: &LoadedConfig,
+    config: &VmConfig,
+    released: &[VolumeId],
+) -> Result<(), Error> {
+    let next = operation.record().committed(config, released);
+    write(guests, operation, next, (loaded, config), Transaction::default(), Permissions::Keep).await
+}
+
+/// The write of a rescan that began when [`DELETIONS`] had this version.
+async fn commit_found(
+    guests: &Guests,
+    vmid: Vmid,
+    loaded: &LoadedConfig,
+    config: &VmConfig,
+    deletions: u64,
+) -> Result<(), Error> {
+    let (operation, mut unchanged) = (guests.volumes.journal.begin(vmid), Transaction::default());
+    unchanged.check(DELETIONS, deletions);
+    write(guests, &operation, operation.record(), (loaded, config), unchanged, Permissions::Keep).await
 }
 
 fn restart(guests: &Guests) -> Arc<Guests> {
@@ -158,21 +188,6 @@ async fn a_lost_vmid_is_reported_even_if_the_winners_record_is_gone() {
 }
 
 #[tokio::test]
-async fn a_configuration_that_has_moved_since_it_was_read_is_a_concurrent_change() {
-    let configd = FakeStore::default();
-    let (_root, guests) = guests("hp1", &configd);
-    configd.put(HERE, "memory: 16\n");
-    let (set, loaded) = (guests.volumes.journal.begin(vmid()), guests.load_config(vmid()).await.unwrap());
-    let config = VmConfig::parse(b"memory: 32\n").unwrap();
-    configd.rename(HERE, THERE);
-
-    let committed = commit(&guests, &set, &loaded, &config, &[]).await;
-    assert!(matches!(committed, Err(Error::DigestMismatch(100))), "{committed:?}");
-    let saved = guests.save_config(vmid(), &loaded, config.to_string()).await;
-    assert!(matches!(saved, Err(Error::DigestMismatch(100))), "{saved:?}");
-}
-
-#[tokio::test]
 async fn a_record_that_a_merge_revives_deletes_no_committed_volume() {
     let (configd, other_side) = (FakeStore::default(), FakeStore::default());
     let (_root, guests) = guests("hp1", &configd);
@@ -231,7 +246,9 @@ async fn an_interrupted_conversion_to_base_images_is_completed_or_destroyed_with
         fs::rename(&paths[0], &bases[0]).unwrap();
 
         if is_destroyed {
-            crate::ops::create::destroy::destroy(&guests, vmid(), false, false, false).await.unwrap();
+            crate::ops::create::destroy::destroy(&guests, vmid(), false, crate::admit::Caller::USER, false)
+                .await
+                .unwrap();
         }
         recover(&guests).await;
         assert_eq!(configd.text(HERE), (!is_destroyed).then(|| text.replace("/vm-", "/base-")));

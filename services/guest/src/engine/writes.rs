@@ -1,23 +1,23 @@
 //! The transactions that change a guest's configuration together with the records that own parts of it.
 //!
-//! Except for [`lock_to_read`], the caller holds the guest lock.
+//! The caller holds the guest lock.
 
 use std::collections::BTreeSet;
 
-use engine_core::{PartialFile, Record, SNAPSHOT_STATE, Snapshot};
+use engine_core::{Record, SNAPSHOT_STATE, Snapshot};
 use quorate_client::Transaction;
 use quorate_formats::{
     guest::{VmConfig, VolumeId, references},
     paths::DELETIONS,
 };
-use quorate_types::{GuestKind, Vmid};
+use quorate_types::Vmid;
 use tonic::Code;
 
 use super::Operation;
 use crate::{
     error::{Error, VolumeError},
     ops::{cloud_init, configure::live_change},
-    registry::{Guests, LoadedConfig, config::check_lock},
+    registry::{Guests, LoadedConfig},
     replication::sync::ops::guard,
 };
 
@@ -47,24 +47,6 @@ pub(crate) async fn lock(
     acquire(guests, operation, loaded, next, Record::without_lock).await
 }
 
-/// Locks a guest whose disks are read, into `file` if there is one. Returns the configuration without the lock.
-pub(crate) async fn lock_to_read(
-    guests: &Guests,
-    operation: &Operation,
-    kind: GuestKind,
-    name: &str,
-    file: Option<PartialFile>,
-) -> Result<VmConfig, Error> {
-    let vmid = operation.vmid();
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = load(guests, vmid, kind).await?;
-    check_lock(vmid, &loaded.config, false)?;
-    crate::replication::scheduled::before_start(guests, vmid).await?;
-    let config = loaded.config.clone();
-    lock(guests, operation, &mut loaded, name, |record| record.file = file).await?;
-    Ok(config)
-}
-
 /// Stores a configuration from which the operator has removed the lock, which its operation thereby loses.
 pub(crate) async fn unlock(guests: &Guests, vmid: Vmid, loaded: &LoadedConfig) -> Result<(), Error> {
     let mut transaction = Transaction::default();
@@ -89,52 +71,6 @@ pub(crate) async fn mark_snapshot(
     loaded.config.set_snapshot(&name, &section);
     let next = Record { snapshot: Some(snapshot), ..next };
     acquire(guests, operation, loaded, next, |other| other.without_snapshot(&name)).await
-}
-
-/// The commit point: replaces `loaded` by `config`. The volumes in `released` are then deleted.
-pub(crate) async fn commit(
-    guests: &Guests,
-    operation: &Operation,
-    loaded: &LoadedConfig,
-    config: &VmConfig,
-    released: &[VolumeId],
-) -> Result<(), Error> {
-    let next = operation.record().committed(config, released);
-    write(guests, operation, next, (loaded, config), Transaction::default(), Permissions::Keep).await
-}
-
-/// Replaces `loaded` by `config`, unless `pvesm free` has begun since [`DELETIONS`] had the version `deletions`.
-pub(crate) async fn commit_found(
-    guests: &Guests,
-    vmid: Vmid,
-    loaded: &LoadedConfig,
-    config: &VmConfig,
-    deletions: u64,
-) -> Result<(), Error> {
-    let (operation, mut unchanged) = (guests.volumes.journal.begin(vmid), Transaction::default());
-    unchanged.check(DELETIONS, deletions);
-    write(guests, &operation, operation.record(), (loaded, config), unchanged, Permissions::Keep).await
-}
-
-/// Like [`commit`], for an operation that has stopped its guest. With `starts`, the engine starts it unless the caller
-/// [records](crate::ops::backup::stop_mode::record_restart) the result of its own start.
-pub(crate) async fn commit_before_start(
-    guests: &Guests,
-    operation: &Operation,
-    loaded: &LoadedConfig,
-    config: &VmConfig,
-    released: &[VolumeId],
-    starts: bool,
-) -> Result<(), Error> {
-    if starts {
-        guests.tasks.request_restart(operation.vmid())?;
-    }
-    let next = operation.record().committed_before_start(config, released, starts);
-    write(guests, operation, next, (loaded, config), Transaction::default(), Permissions::Keep).await?;
-    if !starts {
-        guests.tasks.forget_restart(operation.vmid());
-    }
-    Ok(())
 }
 
 /// Commits a transaction together with the operation's next record.
@@ -170,19 +106,11 @@ pub(crate) async fn transact(
     Ok(operation.confirm(next)?)
 }
 
-/// Reads the latest configuration of a local guest of this kind.
-pub(crate) async fn load(guests: &Guests, vmid: Vmid, kind: GuestKind) -> Result<LoadedConfig, Error> {
-    match kind {
-        GuestKind::Vm => guests.load_latest_vm_config(vmid).await,
-        GuestKind::Container => guests.load_container_config(vmid).await,
-    }
-}
-
 /// Like [`transact`], and replaces `loaded` by `config`.
 ///
 /// The configuration comes before the writes in `others`, because configd reports only the first conflict. A request that loses
 /// its VMID to another node must learn that, and not that the winner's record has changed.
-pub(super) async fn write(
+pub(crate) async fn write(
     guests: &Guests,
     operation: &Operation,
     next: Record,

@@ -14,9 +14,9 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{ResponseStream, backup::stream_task, console, run_to_completion};
 use crate::{
+    admit::{self, Caller, Intent},
     checks::access::Access,
     error::Error,
-    ha::fence,
     ops::{
         cloud_init::{cloud_init_data, update_cloud_init},
         configure::{self, change::apply_pending, view::view_config},
@@ -27,7 +27,7 @@ use crate::{
         recover::{self, OfflineGuest},
         snapshot,
     },
-    registry::{Guests, config::check_lock},
+    registry::Guests,
 };
 
 /// Answers that a slow reader may be behind.
@@ -183,7 +183,7 @@ impl GuestService for Service {
         request: Request<api::ResetRequest>,
     ) -> Result<Response<api::ResetResponse>, Status> {
         let request = request.into_inner();
-        control::reset(&self.guests, vmid(request.vmid)?, request.skip_lock).await?;
+        control::reset(&self.guests, vmid(request.vmid)?, Caller::user(request.skip_lock)).await?;
         Ok(Response::new(api::ResetResponse {}))
     }
 
@@ -219,7 +219,7 @@ impl GuestService for Service {
         request: Request<api::SuspendGuestRequest>,
     ) -> Result<Response<api::SuspendGuestResponse>, Status> {
         let request = request.into_inner();
-        control::set_paused(&self.guests, vmid(request.vmid)?, true, request.skip_lock).await?;
+        control::set_paused(&self.guests, vmid(request.vmid)?, true, Caller::user(request.skip_lock)).await?;
         Ok(Response::new(api::SuspendGuestResponse {}))
     }
 
@@ -228,7 +228,8 @@ impl GuestService for Service {
         request: Request<api::ResumeGuestRequest>,
     ) -> Result<Response<api::ResumeGuestResponse>, Status> {
         let request = request.into_inner();
-        control::set_paused(&self.guests, vmid(request.vmid)?, false, request.skip_lock).await?;
+        control::set_paused(&self.guests, vmid(request.vmid)?, false, Caller::user(request.skip_lock))
+            .await?;
         Ok(Response::new(api::ResumeGuestResponse {}))
     }
 
@@ -344,8 +345,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::MonitorResponse>, Status> {
         let request = request.into_inner();
         let vmid = vmid(request.vmid)?;
-        self.guests.load_vm_config(vmid).await?;
-        fence::check_not_suspended(&self.guests, vmid)?;
+        admit::check(&self.guests, (vmid, GuestKind::Vm), Intent::Observe, Caller::USER).await?;
         let vm = self.guests.running_vm(vmid)?;
         if let Some(command) = &request.command {
             crate::replication::sync::ops::guard::check_monitor(&self.guests, vmid, command).await?;
@@ -421,8 +421,7 @@ impl GuestService for Service {
             text => serde_json::from_str(text)
                 .map_err(|_| quorate_daemon::status::invalid_field("arguments", "expected a JSON object"))?,
         };
-        self.guests.load_vm_config(vmid).await?;
-        fence::check_not_suspended(&self.guests, vmid)?;
+        admit::check(&self.guests, (vmid, GuestKind::Vm), Intent::Observe, Caller::USER).await?;
         let vm = self.guests.running_vm(vmid)?;
         let result = agent::call(&vm, &request.command, arguments.into()).await.map_err(Error::from)?;
         Ok(Response::new(api::CallAgentResponse { result: result.to_string() }))
@@ -434,8 +433,8 @@ impl GuestService for Service {
     ) -> Result<Response<api::SendKeyResponse>, Status> {
         let request = request.into_inner();
         let vmid = vmid(request.vmid)?;
-        check_lock(vmid, &self.guests.load_vm_config(vmid).await?.config, request.skip_lock)?;
-        fence::check_not_suspended(&self.guests, vmid)?;
+        admit::check(&self.guests, (vmid, GuestKind::Vm), Intent::Control, Caller::user(request.skip_lock))
+            .await?;
         let vm = self.guests.running_vm(vmid)?;
         monitor::send_key(&vm, &request.key).await.map_err(Error::from)?;
         Ok(Response::new(api::SendKeyResponse {}))

@@ -30,7 +30,7 @@ use super::{
     suspension::{self, PAUSE_AHEAD},
     volume_marks::{UNMARKABLE, is_unmarkable},
 };
-use crate::{error::Error, registry::Guests};
+use crate::registry::Guests;
 
 /// Interval between checks while no lease is about to end, and otherwise.
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -195,11 +195,6 @@ pub(crate) fn is_fenced(guests: &Guests, vmid: Vmid) -> bool {
 pub(crate) fn is_suspended(guests: &Guests, vmid: Vmid) -> bool {
     guests.vm(vmid).is_some_and(|vm| vm.qmp.is_held())
         || RuntimeFiles(&guests.guest_run_dir(vmid)).frozen().exists()
-}
-
-/// Rejects a request that would have to wait for the end of a suspension.
-pub(crate) fn check_not_suspended(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
-    if is_suspended(guests, vmid) { Err(Error::Suspended(vmid.get())) } else { Ok(()) }
 }
 
 /// Kills a guest that is to stop but must not run any more, and returns whether it did. Call it before taking the guest lock,

@@ -26,6 +26,7 @@ use quorate_types::{GuestKind, Reason, Vmid};
 use tonic::Code;
 
 use crate::{
+    admit::{Caller, Intent, check_config, check_digest},
     checks::{access::Access, settings},
     error::Error,
     ha,
@@ -39,7 +40,7 @@ use crate::{
         disk::templates,
         migrate,
     },
-    registry::{Guests, LoadedConfig, config::check_lock, lease, parse_config, stray::Identity},
+    registry::{Guests, LoadedConfig, lease, parse_config, stray::Identity},
     replication::store::{self, Read},
 };
 
@@ -120,10 +121,8 @@ pub(crate) async fn set_offline_config(
     if let Some(key) = entries.iter().filter(|it| needs_owner(it)).map(|it| &it.key).chain(removed).next() {
         return Err(guest.unreachable(&format!("change {key} of")));
     }
-    if !request.digest.is_empty() && request.digest != loaded.digest() {
-        return Err(Error::DigestMismatch(vmid.get()));
-    }
-    check_lock(vmid, &loaded.config, request.skip_lock)?;
+    check_config(vmid, &loaded.config, Intent::Configure, Caller::user(request.skip_lock))?;
+    check_digest(vmid, loaded, &request.digest)?;
     let mut resolved = Vec::new();
     for ConfigEntry { key, value } in entries {
         let value = match loaded.kind {
@@ -190,7 +189,7 @@ pub(crate) async fn take_over(
     guests: &Guests,
     vmid: Vmid,
     node: &str,
-    skip_lock: bool,
+    caller: Caller,
 ) -> Result<Option<Vec<String>>, Error> {
     if node.is_empty() || node == guests.node {
         return Ok(None);
@@ -221,7 +220,7 @@ pub(crate) async fn take_over(
             let (kind, mut config) = (guest.loaded.kind, guest.loaded.config.clone());
             // A stray instance continues with the hardware that it has.
             if !is_stray(guests, vmid) {
-                warnings = prepare_takeover(guests, &guest, &mut config, skip_lock, &mut transaction).await?;
+                warnings = prepare_takeover(guests, &guest, &mut config, caller, &mut transaction).await?;
             } else if let Some(identity) = Identity::of(guests, vmid).await
                 && identity.differs_from(guests, &config).await?
             {
@@ -236,7 +235,7 @@ pub(crate) async fn take_over(
         // The configuration was moved here by hand.
         None => {
             let loaded = guests.load_config(vmid).await?;
-            check_lock(vmid, &loaded.config, skip_lock)?;
+            check_config(vmid, &loaded.config, Intent::Configure, caller)?;
             transaction.check(guests.config_path(loaded.kind, vmid), loaded.version);
         }
     }
@@ -299,12 +298,12 @@ async fn prepare_takeover(
     guests: &Guests,
     guest: &OfflineGuest,
     config: &mut VmConfig,
-    skip_lock: bool,
+    caller: Caller,
     transaction: &mut Transaction,
 ) -> Result<Vec<String>, Error> {
     let (vmid, kind, node) = (guest.vmid, guest.loaded.kind, &guest.node);
     remove_ended_lock(config);
-    check_lock(vmid, config, skip_lock)?;
+    check_config(vmid, config, Intent::Configure, caller)?;
     keeping_volumes(config, |config| apply_supported_pending(kind, config));
     let storages = guests.storages.storage_config().await?;
     let promoted = ha::replica::promote(guests, (vmid, config), node, transaction).await?;

@@ -5,10 +5,7 @@ use quorate_formats::guest::VmConfig;
 use quorate_types::{GuestKind, Vmid};
 
 use super::{Guests, LoadedConfig, parse_config};
-use crate::{
-    error::Error,
-    ops::{cloud_init, disk::mount},
-};
+use crate::error::Error;
 
 impl Guests {
     /// Like [`Self::load_latest_config`], but rejects a VM.
@@ -40,7 +37,7 @@ impl Guests {
     /// mounted container, even if its lock is skipped or was removed by hand.
     pub(crate) async fn load_latest_config(&self, vmid: Vmid) -> Result<LoadedConfig, Error> {
         if host_mount::is_mounted(&self.storages.node, vmid) {
-            return Err(Error::Locked { vmid: vmid.get(), lock: mount::LOCK.to_owned() });
+            return Err(Error::Locked { vmid: vmid.get(), lock: crate::admit::MOUNT_LOCK.to_owned() });
         }
         for kind in GuestKind::ALL {
             if let Some(file) = self.store.get_linearizable(&self.config_path(kind, vmid)).await? {
@@ -57,26 +54,6 @@ impl Guests {
             }
             _ => Error::GuestUnknown(vmid.get()),
         })
-    }
-
-    /// Writes a configuration if it is still what was read.
-    pub(crate) async fn save_config(
-        &self,
-        vmid: Vmid,
-        loaded: &LoadedConfig,
-        text: String,
-    ) -> Result<(), Error> {
-        if text.as_bytes() == loaded.text {
-            return Ok(());
-        }
-        let detached = cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes());
-        let path = self.config_path(loaded.kind, vmid);
-        self.store.compare_and_swap(&path, text, loaded.version).await.map_err(|error| {
-            if error.is_conflict() { Error::DigestMismatch(vmid.get()) } else { error.into() }
-        })?;
-        self.notify_changed(vmid);
-        self.volumes.discard(&detached).await;
-        Ok(())
     }
 }
 

@@ -129,7 +129,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        engine::Reservation,
+        admit::Reservation,
         ops::create::destroy::destroy,
         testing::{FakeStore, guests},
     };
@@ -146,7 +146,7 @@ mod tests {
         for (is_continued, expected) in [(true, earlier), (false, ended)] {
             configd.put(JOBS_CFG, earlier);
             first_backup(&guests, vmid, 7).await.unwrap();
-            destroy(&guests, vmid, false, false, false).await.unwrap();
+            destroy(&guests, vmid, false, crate::admit::Caller::USER, false).await.unwrap();
             let stored = configd.text("priv/quorate/jobs/created/100.json").unwrap();
             assert_eq!(stored, r#"{"format_version":1,"time":0,"excluded_by":["a","b"]}"#);
             assert_eq!(time(&guests, vmid).await.unwrap(), None);

@@ -116,7 +116,7 @@ mod tests {
         create(100, "dev").await.unwrap();
         assert!(users().starts_with("pool:dev::100::\n"), "{}", users());
 
-        destroy::destroy(&guests, vmid, false, false, false).await.unwrap();
+        destroy::destroy(&guests, vmid, false, crate::admit::Caller::USER, false).await.unwrap();
         assert_eq!(users(), format!("pool:dev::::\n{others}"));
     }
 }

@@ -40,8 +40,8 @@ use super::{
     vma_writer::Throttle,
 };
 use crate::{
+    admit,
     checks::{access::Access, firewall},
-    engine,
     error::Error,
     registry::Guests,
     task::{ProgressSink, Task},
@@ -217,7 +217,7 @@ impl Backup<'_> {
     /// Locks the guest, and begins its log.
     async fn lock(&mut self, file: Option<PartialFile>) -> Result<VmConfig, Error> {
         let Self { task, vmid, kind, .. } = *self;
-        let config = engine::lock_to_read(&self.job.guests, &task.operation, kind, LOCK, file).await?;
+        let config = admit::lock_to_read(&self.job.guests, &task.operation, kind, LOCK, file).await?;
         let (kind, noun, key) =
             if kind == GuestKind::Vm { ("qemu", "VM", "name") } else { ("lxc", "CT", "hostname") };
         self.job.announce();

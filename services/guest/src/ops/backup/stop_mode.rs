@@ -5,8 +5,10 @@ use std::{sync::Arc, time::Duration};
 use engine_core::{Record, Restart};
 use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_types::{Reason, Vmid};
+use tokio::sync::OwnedMutexGuard;
 
 use crate::{
+    admit::Caller,
     engine,
     error::Error,
     ops::power::{
@@ -22,7 +24,7 @@ const LATE_SHUTDOWN_MINUTES: u64 = 30;
 
 /// The options of the restart.
 pub(crate) fn start_options() -> StartOptions {
-    StartOptions { skip_lock: true, was_running: true, ..StartOptions::default() }
+    StartOptions { caller: Caller::Recovery, was_running: true, ..StartOptions::default() }
 }
 
 /// The guest's process.
@@ -44,7 +46,7 @@ pub(crate) async fn shut_down(
     task.operation.save(Record { restart, ..task.operation.record() }).await?;
     guests.tasks.request_restart(vmid)?;
     task.progress.log("shutting down the guest (stop mode)");
-    stop::shut_down(guests, vmid, timeout, false, true, false)
+    stop::shut_down(guests, vmid, timeout, false, Caller::Recovery)
         .await
         .map(drop)
         .inspect_err(|_| guests.tasks.forget_restart(vmid))
@@ -66,7 +68,10 @@ pub(super) async fn restart_after_late_shutdown(guests: &Arc<Guests>, task: &Tas
         }
         Ok(())
     };
-    if let Err(error) = engine::run_locked(guests, &operation, record).await {
+    let guest_lock = guests.lock_guest(vmid).await;
+    let recorded: Result<(), Error> = record.await;
+    engine::settle(guests, &operation, engine::GuestLock::Held(guest_lock)).await;
+    if let Err(error) = recorded {
         task.progress.log(format!("if the guest still shuts down, start it yourself: {}", chain(&error)));
     }
 }
@@ -78,7 +83,7 @@ pub(crate) async fn start_again(
     vmid: Vmid,
     options: StartOptions,
 ) -> Result<bool, Error> {
-    let _guest_lock = guests.lock_guest(vmid).await;
+    let guest_lock = guests.lock_guest(vmid).await;
     // A guest that was started meanwhile fails the backup, which takes its disks for unchanged.
     if !guests.tasks.should_run(vmid) && !guests.is_running(vmid) {
         task.progress.log("the guest stays stopped, as a stop was requested during the backup");
@@ -87,7 +92,7 @@ pub(crate) async fn start_again(
     if !options.paused {
         task.progress.log("restarting the guest");
     }
-    start::start_holding_lock(guests, vmid, options).await.map(|()| true)
+    start::start_holding_lock(guests, vmid, &guest_lock, options).await.map(|()| true)
 }
 
 /// Records the result of an operation's own start, which stays due only if a later attempt may succeed.
@@ -107,13 +112,17 @@ fn note_failed_restart(guests: &Guests, vmid: Vmid, error: &Error) {
     }
 }
 
-/// Starts the guest of an interrupted operation, or resumes it if a backup has started it paused. The caller holds the guest lock.
-pub(crate) async fn restart(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
+/// Starts the guest of an interrupted operation, or resumes it if a backup has started it paused.
+pub(crate) async fn restart(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    guest_lock: &OwnedMutexGuard<()>,
+) -> Result<(), Error> {
     if let Some(vm) = guests.vm(vmid) {
         vm.execute("cont", serde_json::Value::Null).await?;
         vm.query_status().await.map_err(Error::qmp(vmid))?;
     } else if !guests.is_running(vmid) {
-        let started = start::start_holding_lock(guests, vmid, start_options()).await;
+        let started = start::start_holding_lock(guests, vmid, guest_lock, start_options()).await;
         started.inspect_err(|error| note_failed_restart(guests, vmid, error))?;
     }
     Ok(())

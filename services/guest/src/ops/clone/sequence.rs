@@ -11,8 +11,9 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::{container, vm};
 use crate::{
+    admit::Reservation,
+    admit::lock_to_read,
     checks::{access::Access, firewall},
-    engine::{self, Reservation},
     error::Error,
     ops::{
         create::{check_not_busy, check_vmid_free},
@@ -28,7 +29,7 @@ use crate::{
 };
 
 /// The config lock of the source.
-pub(super) const LOCK: &str = "clone";
+const LOCK: &str = "clone";
 
 /// A clone whose source cannot change.
 pub(super) struct Cloner<'a> {
@@ -82,7 +83,7 @@ pub(super) async fn clone_guest(
                 on_full();
             }
             let cloned = async {
-                let current = engine::lock_to_read(guests, &task.operation, kind, LOCK, None).await?;
+                let current = lock_to_read(guests, &task.operation, kind, LOCK, None).await?;
                 if let Some(section) = current.snapshot(&request.snapshot) {
                     crate::replication::scheduled::check_snapshot(guests, vmid, &request.snapshot, &section)
                         .await?;

@@ -20,8 +20,9 @@ use quorate_proto::guest::v1::CloneGuestRequest;
 use quorate_storage::{Image, Source as ImageSource};
 use quorate_types::{GuestKind, Vmid};
 
-use super::sequence::{Cloner, LOCK, check_before_conversion, may_link};
+use super::sequence::{Cloner, check_before_conversion, may_link};
 use crate::{
+    admit::{Caller, Intent, admit},
     checks::access::Access,
     error::Error,
     ops::{
@@ -34,15 +35,14 @@ use crate::{
         disk::{
             self,
             copy::{format_of_copy, requested_format},
-            needs_base_images,
-            templates::make_template_holding_lock,
+            needs_base_images, templates,
         },
         restore::{
             vm::{Volumes, renew_creation_time, storage_for, with_volumes},
             vma_reader::write_volume,
         },
     },
-    registry::{Guests, config::check_lock},
+    registry::Guests,
     task::{ProgressSink, Task},
 };
 
@@ -59,11 +59,12 @@ pub(super) async fn clone_linked(
     request: &CloneGuestRequest,
     access: Access,
 ) -> Result<Option<Vmid>, Error> {
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut original = guests.load_latest_vm_config(vmid).await?.config;
-    let is_unprepared = needs_base_images(vmid, &original);
+    // Whether the config lock is an obstacle depends on the kind of clone, which is not known yet.
+    let mut guest = admit(guests, (vmid, GuestKind::Vm), Intent::Configure, Caller::user(true)).await?;
+    let original = &guest.config;
+    let is_unprepared = needs_base_images(vmid, original);
     let storages = guests.storages.storage_config().await?;
-    let unlinkable = references::active(&original).into_iter().find(|one| {
+    let unlinkable = references::active(original).into_iter().find(|one| {
         let is_disk = one.is_attached() && !one.is_cdrom && Slot::of(&one.key).is_some();
         is_disk && one.volume().is_some_and(|volume| !has_linked_clones(&storages, volume))
     });
@@ -79,15 +80,14 @@ pub(super) async fn clone_linked(
     if !may_link(request, obstacle)? {
         return Ok(None);
     }
-    access.check_clone(vmid, &original)?;
-    // A backup or a full clone only reads the base images.
-    check_lock(vmid, &original, !is_unprepared && matches!(original.lock(), Some(LOCK | "backup")))?;
+    access.check_clone(vmid, original)?;
+    guest.widen(if is_unprepared { Intent::Convert } else { Intent::LinkDisks }, Caller::USER).await?;
     if is_unprepared {
         check_before_conversion(guests, request, access).await?;
         // A restore, a migration or `qm set` has given the template ordinary volumes.
-        original = make_template_holding_lock(guests, vmid).await?;
+        templates::convert(&mut guest).await?;
     }
-    let (kind, original) = (GuestKind::Vm, &original);
+    let (kind, original) = (GuestKind::Vm, &guest.config);
     Cloner { guests, kind, request, progress, task: None, is_linked: true, original, access }
         .run()
         .await

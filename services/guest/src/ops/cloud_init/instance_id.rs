@@ -7,7 +7,12 @@ use quorate_formats::guest::VmConfig;
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
-use crate::{error::Error, ops::configure::resolver::host_resolver, registry::Guests};
+use crate::{
+    admit::{Caller, Intent, admit_holding},
+    error::Error,
+    ops::configure::resolver::host_resolver,
+    registry::Guests,
+};
 
 /// The pause while the config store is read-only, or a VM is busy.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,10 +54,10 @@ async fn pin_stored(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
     if !pin(guests, &mut loaded.config) {
         return Ok(true);
     }
-    let Some(_guest_lock) = guests.try_lock_guest(vmid).filter(|_| loaded.config.lock().is_none()) else {
-        return Ok(false);
-    };
-    guests.save_config(vmid, &loaded, loaded.config.to_string()).await.map(|()| true)
+    let Some(guest_lock) = guests.try_lock_guest(vmid) else { return Ok(false) };
+    let mut guest = admit_holding(guests, vmid, &guest_lock, Intent::Configure, Caller::USER).await?;
+    pin(guests, &mut guest.config);
+    guest.save().await.map(|()| true)
 }
 
 #[cfg(test)]

@@ -29,13 +29,14 @@ use quorate_proto::guest::v1::ConfigEntry;
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
+    admit::{Admitted, Caller, Intent, admit},
     engine::Operation,
     error::{Error, HostError, VmError, VolumeError},
     ops::{
         configure::{change::ConfigUpdate, password, resolver::host_resolver},
         restore::vm::storage_for,
     },
-    registry::{Guests, config::check_lock},
+    registry::Guests,
 };
 
 /// The largest snippet, and the most bytes of all of a VM's snippets. Source: qm.conf(5).
@@ -170,26 +171,19 @@ pub(crate) async fn ensure_cloud_init_volume(
 }
 
 /// With `cloudinit` in `hotplug`, gives a running VM the changes that were just stored. A failure is a warning in `update`.
-/// The caller holds the guest lock.
-pub(crate) async fn hot_plug_cloud_init(
-    guests: &Guests,
-    vmid: Vmid,
-    config: &VmConfig,
-    update: &mut ConfigUpdate,
-) {
+pub(crate) async fn hot_plug_cloud_init(guest: &mut Admitted<'_>, update: &mut ConfigUpdate) {
+    let (guests, vmid, config) = (guest.guests(), guest.vmid(), &guest.config);
     // A backup or a migration works with the present drive, even if the caller skips its lock.
     if config.lock().is_some() || cloud_init::drive(config, vmid).is_none() || guests.vm(vmid).is_none() {
         return;
     }
     let updated = async {
         // Hot plug has changed the file since, perhaps `hotplug` itself.
-        let mut loaded = guests.load_latest_vm_config(vmid).await?;
-        if values::hot_plugs(loaded.config.get("hotplug"), "cloudinit") && pending::any(&loaded.config) {
-            replace_cloud_init_medium(guests, vmid, &mut loaded.config).await?;
-            guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;
-            update.digest = guests
-                .written_digest(&guests.config_path(loaded.kind, vmid), &loaded.config.to_string())
-                .await;
+        guest.reload().await?;
+        if values::hot_plugs(guest.config.get("hotplug"), "cloudinit") && pending::any(&guest.config) {
+            replace_cloud_init_medium(guests, vmid, &mut guest.config).await?;
+            guest.save().await?;
+            update.digest = guest.written_digest().await;
         }
         Ok::<(), Error>(())
     };
@@ -203,11 +197,9 @@ pub(crate) async fn hot_plug_cloud_init(
 
 /// `qm cloudinit update`.
 pub(crate) async fn update_cloud_init(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = guests.load_latest_vm_config(vmid).await?;
-    check_lock(vmid, &loaded.config, false)?;
-    replace_cloud_init_medium(guests, vmid, &mut loaded.config).await?;
-    guests.save_config(vmid, &loaded, loaded.config.to_string()).await
+    let mut guest = admit(guests, (vmid, GuestKind::Vm), Intent::Configure, Caller::USER).await?;
+    replace_cloud_init_medium(guests, vmid, &mut guest.config).await?;
+    guest.save().await
 }
 
 /// Regenerates the drive, changes the CD of a running VM, and clears the pending changes.

@@ -20,16 +20,16 @@ use super::{
     vm::{check_tpm_version, resolve_value},
 };
 use crate::{
+    admit::{Caller, Intent, admit},
     checks,
     engine::{self, Operation},
     error::Error,
     ops::{
         cloud_init::{self, hot_plug_cloud_init},
         disk::templates::check_template_change,
-        migrate,
         power::container::defer_dns_changes,
     },
-    registry::{Guests, LoadedConfig, config::check_lock},
+    registry::{Guests, LoadedConfig},
 };
 
 pub(crate) use guestd_volumes::digest;
@@ -93,10 +93,10 @@ pub(crate) async fn set_config(
     entries: &[ConfigEntry],
     delete: &[String],
     expected_digest: &str,
-    skip_lock: bool,
+    caller: Caller,
 ) -> Result<ConfigUpdate, Error> {
     let operation = guests.volumes.journal.begin(vmid);
-    let changed = change_config(guests, &operation, entries, delete, &[], expected_digest, skip_lock);
+    let changed = change_config(guests, &operation, entries, delete, &[], expected_digest, caller);
     engine::run(guests, &operation, changed).await
 }
 
@@ -142,69 +142,59 @@ pub(crate) async fn change_config(
     delete: &[String],
     revert: &[String],
     expected_digest: &str,
-    skip_lock: bool,
+    caller: Caller,
 ) -> Result<ConfigUpdate, Error> {
     let vmid = operation.vmid();
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = guests.load_latest_config(vmid).await?;
-    check_changes(&loaded, entries, delete, revert)?;
-    if !expected_digest.is_empty() && expected_digest != loaded.digest() {
-        return Err(Error::DigestMismatch(vmid.get()));
-    }
-    check_lock(vmid, &loaded.config, skip_lock)?;
+    let mut guest = admit(guests, vmid, Intent::Configure, caller).await?;
+    check_changes(&guest, entries, delete, revert)?;
+    guest.check_digest(expected_digest)?;
     let changed = entries.iter().map(|entry| &entry.key).chain(delete).chain(revert).collect::<Vec<_>>();
-    live_change::check_settled(guests, vmid, &loaded.config, |key| changed.iter().any(|one| *one == key))?;
+    live_change::check_settled(guests, vmid, &guest.config, |key| changed.iter().any(|one| *one == key))?;
     let is_running = guests.is_running(vmid);
     let template = entries.iter().rfind(|entry| entry.key == "template");
     let deletes_template = delete.iter().any(|key| key == "template").then_some(false);
     if let Some(is_template) =
         template.and_then(|entry| property::boolean(entry.value.trim())).or(deletes_template)
     {
-        check_template_change(guests, vmid, &loaded.config, is_template).await?;
+        check_template_change(guests, vmid, &guest.config, is_template).await?;
     }
     let imported = operation.record().volumes;
     let mut resolved = Vec::new();
     for ConfigEntry { key, value } in entries {
-        let value = match loaded.kind {
+        let value = match guest.kind {
             GuestKind::Vm => resolve_value(guests, vmid, key, value, operation).await,
             GuestKind::Container => {
-                resolve_container_value(guests, vmid, &loaded.config, (key, value), operation).await
+                resolve_container_value(guests, vmid, &guest.config, (key, value), operation).await
             }
         };
         resolved.push((key.as_str(), value?));
     }
     let allocated = Vec::from_iter(&operation.record().volumes - &imported);
-    let before = loaded.config.clone();
-    revert_pending(&mut loaded.config, revert);
-    apply_changes(&mut loaded.config, &resolved, delete, is_running);
-    if is_running && loaded.kind == GuestKind::Container {
-        defer_dns_changes(&before, &mut loaded.config);
+    let before = guest.config.clone();
+    revert_pending(&mut guest.config, revert);
+    apply_changes(&mut guest.config, &resolved, delete, is_running);
+    if is_running && guest.kind == GuestKind::Container {
+        defer_dns_changes(&before, &mut guest.config);
     }
-    cloud_init::complete(vmid, &mut loaded.config, entries)?;
-    let mut warnings = checks::settings::warnings_of(loaded.kind, entries);
-    warnings.extend(checks::settings::boot_warnings(&loaded.config, entries));
-    warnings.extend(boot_disk::preserve(&before, &mut loaded.config, &allocated));
-    quorate_formats::guest::cloud_init::pending::record(&before, &mut loaded.config);
-    let pending = loaded.config.pending_keys();
+    cloud_init::complete(vmid, &mut guest.config, entries)?;
+    let mut warnings = checks::settings::warnings_of(guest.kind, entries);
+    warnings.extend(checks::settings::boot_warnings(&guest.config, entries));
+    warnings.extend(boot_disk::preserve(&before, &mut guest.config, &allocated));
+    quorate_formats::guest::cloud_init::pending::record(&before, &mut guest.config);
+    let pending = guest.config.pending_keys();
     let keys: BTreeSet<&str> =
         resolved.iter().map(|(key, _)| *key).chain(delete.iter().map(String::as_str)).collect();
-    engine::commit(guests, operation, &loaded, &loaded.config, &[]).await?;
-    let digest =
-        guests.written_digest(&guests.config_path(loaded.kind, vmid), &loaded.config.to_string()).await;
-    let mut update = ConfigUpdate { pending, digest, warnings };
-    live_change::apply(guests, vmid, &keys, &mut update).await?;
-    hot_plug_cloud_init(guests, vmid, &loaded.config, &mut update).await;
+    guest.commit(operation, &[]).await?;
+    let mut update = ConfigUpdate { pending, digest: guest.written_digest().await, warnings };
+    live_change::apply(&mut guest, &keys, &mut update).await?;
+    hot_plug_cloud_init(&mut guest, &mut update).await;
     Ok(update)
 }
 
-/// Removes the lock; says which one there was.
+/// Removes the config lock, and returns its name, which is empty if there was none.
 pub(crate) async fn unlock(guests: &Guests, vmid: Vmid) -> Result<String, Error> {
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = guests.load_latest_config(vmid).await?;
-    let lock = loaded.config.remove("lock").unwrap_or_default();
-    loaded.config.remove(migrate::ID);
-    engine::unlock(guests, vmid, &loaded).await?;
-    Ok(lock)
+    let mut guest = admit(guests, vmid, Intent::Configure, Caller::user(true)).await?;
+    Ok(guest.unlock().await?.unwrap_or_default())
 }
 
 /// Removes and sets keys. A volume that loses its line stays the guest's as `unusedN`, unless that entry is removed.

@@ -27,6 +27,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::change::ConfigUpdate;
 use crate::{
+    admit::{Admitted, Caller, Intent, admit_holding},
     checks::{firewall, network_trial},
     error::Error,
     ops::disk::templates,
@@ -73,27 +74,26 @@ async fn check(guests: &Guests, vm: &Vm, change: &Change, next: &VmConfig, key: 
     Ok(())
 }
 
-/// Applies the pending changes of `keys`, and updates the response. The caller holds the guest lock.
+/// Applies the pending changes of `keys`, and updates the response.
 pub(crate) async fn apply(
-    guests: &Arc<Guests>,
-    vmid: Vmid,
+    guest: &mut Admitted<'_>,
     keys: &BTreeSet<&str>,
     update: &mut ConfigUpdate,
 ) -> Result<(), Error> {
     let has_work = keys
         .iter()
         .any(|key| network::number_of(key).is_some() || update.pending.iter().any(|one| one == key));
-    let Some(vm) = changeable(guests, vmid).filter(|_| has_work) else { return Ok(()) };
+    let Some(vm) = changeable(guest.guests(), guest.vmid()).filter(|_| has_work) else { return Ok(()) };
     // A backup or a migration works with the VM's present devices, even if the caller skips its lock.
-    if guests.load_latest_vm_config(vmid).await?.config.lock().is_some() {
+    if guest.config.lock().is_some() {
         return Ok(());
     }
-    if !apply_all(guests, &vm, keys, &mut update.warnings).await {
-        tokio::spawn(finish(guests.clone(), vm));
+    if !apply_all(guest, &vm, keys, &mut update.warnings).await {
+        tokio::spawn(finish(guest.guests().shared(), vm));
     }
-    let loaded = guests.load_latest_vm_config(vmid).await?;
-    update.pending = loaded.config.pending_keys();
-    update.digest = loaded.digest();
+    guest.reload().await?;
+    update.pending = guest.config.pending_keys();
+    update.digest = guest.digest();
     Ok(())
 }
 
@@ -140,21 +140,29 @@ pub(crate) async fn finish(guests: Arc<Guests>, vm: Arc<Vm>) {
 
 /// Returns false if it must be retried.
 async fn try_finish(guests: &Guests, vm: &Vm, warnings: &mut Vec<String>) -> Result<bool, Error> {
-    let _guest_lock = guests.lock_guest(vm.vmid).await;
+    let guest_lock = guests.lock_guest(vm.vmid).await;
     let unfinished = vm.run_state().unfinished_changes;
     if unfinished.is_empty() || vm.cleaned_up.is_cancelled() {
         return Ok(true);
     }
-    let is_unlocked = guests.load_latest_vm_config(vm.vmid).await?.config.lock().is_none();
     let keys = unfinished.keys().map(String::as_str).collect();
-    Ok(is_unlocked && apply_all(guests, vm, &keys, warnings).await)
+    match admit_holding(guests, (vm.vmid, GuestKind::Vm), &guest_lock, Intent::Configure, Caller::USER).await
+    {
+        Err(Error::Locked { .. }) => Ok(false),
+        guest => Ok(apply_all(&mut guest?, vm, &keys, warnings).await),
+    }
 }
 
 /// Returns false if a change was interrupted.
-async fn apply_all(guests: &Guests, vm: &Vm, keys: &BTreeSet<&str>, warnings: &mut Vec<String>) -> bool {
+async fn apply_all(
+    guest: &mut Admitted<'_>,
+    vm: &Vm,
+    keys: &BTreeSet<&str>,
+    warnings: &mut Vec<String>,
+) -> bool {
     let mut is_complete = true;
     for key in keys {
-        match apply_recorded(guests, vm, key).await {
+        match apply_recorded(guest, vm, key).await {
             Ok(()) => {}
             Err(Failure::Rejected(reason) | Failure::NotReleased(reason)) => {
                 warnings.push(format!("{key}: the running VM has not taken the change: {reason}"));
@@ -169,11 +177,11 @@ async fn apply_all(guests: &Guests, vm: &Vm, keys: &BTreeSet<&str>, warnings: &m
 }
 
 /// Lists the key as unfinished for as long as QEMU and the configuration may differ.
-async fn apply_recorded(guests: &Guests, vm: &Vm, key: &str) -> Result<(), Failure> {
+async fn apply_recorded(guest: &mut Admitted<'_>, vm: &Vm, key: &str) -> Result<(), Failure> {
     if !vm.run_state().unfinished_changes.contains_key(key) {
         vm.update_unfinished(|all| all.insert(key.to_owned(), None)).map_err(text)?;
     }
-    let result = apply_one(guests, vm, key).await;
+    let result = apply_one(guest, vm, key).await;
     let is_plugged = vm.run_state().unfinished_changes.get(key).is_some_and(Option::is_some);
     match result {
         Err(Failure::Rejected(reason)) if is_plugged => return Err(Failure::Interrupted(reason)),
@@ -183,8 +191,9 @@ async fn apply_recorded(guests: &Guests, vm: &Vm, key: &str) -> Result<(), Failu
     result
 }
 
-async fn apply_one(guests: &Guests, vm: &Vm, key: &str) -> Result<(), Failure> {
-    let config = guests.load_latest_vm_config(vm.vmid).await.map_err(store_failure)?.config;
+async fn apply_one(guest: &mut Admitted<'_>, vm: &Vm, key: &str) -> Result<(), Failure> {
+    guest.reload().await.map_err(store_failure)?;
+    let (guests, config) = (guest.guests(), guest.config.clone());
     let next = applied(&config, key);
     let change = live::change_of(&config, key);
     let _no_trial = match change {
@@ -213,7 +222,7 @@ async fn apply_one(guests: &Guests, vm: &Vm, key: &str) -> Result<(), Failure> {
         Some(Change::Plug) => plug(guests, vm, &next, key).await?,
         Some(Change::Replug) => {
             unplug(vm, &config, key).await.map_err(Failure::NotReleased)?;
-            commit(guests, vm, |config| {
+            commit(guest, |config| {
                 let value = config.pending().get(key).unwrap_or_default().to_owned();
                 config.remove(key);
                 config.set_pending(key, &value);
@@ -222,7 +231,7 @@ async fn apply_one(guests: &Guests, vm: &Vm, key: &str) -> Result<(), Failure> {
             plug(guests, vm, &next, key).await?;
         }
     }
-    commit(guests, vm, |config| *config = applied(config, key)).await?;
+    commit(guest, |config| *config = applied(config, key)).await?;
     vm.update_unfinished(|all| all.insert(key.to_owned(), None)).map_err(text)?;
     Ok(activate(guests, vm, &next, key).await?)
 }
@@ -240,13 +249,12 @@ fn applied(config: &VmConfig, key: &str) -> VmConfig {
     next
 }
 
-async fn commit(guests: &Guests, vm: &Vm, change: impl FnOnce(&mut VmConfig)) -> Result<(), Failure> {
-    let mut loaded = guests.load_latest_vm_config(vm.vmid).await.map_err(store_failure)?;
-    let before = loaded.config.clone();
-    change(&mut loaded.config);
-    cloud_init::pending::record(&before, &mut loaded.config);
-    let content = loaded.config.to_string();
-    guests.save_config(vm.vmid, &loaded, content).await.map_err(store_failure)
+async fn commit(guest: &mut Admitted<'_>, change: impl FnOnce(&mut VmConfig)) -> Result<(), Failure> {
+    guest.reload().await.map_err(store_failure)?;
+    let before = guest.config.clone();
+    change(&mut guest.config);
+    cloud_init::pending::record(&before, &mut guest.config);
+    guest.save().await.map_err(store_failure)
 }
 
 /// Lets a NIC pass traffic. filterd compiles the rules from the current configuration, so this follows the commit.

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::change::{ConfigUpdate, change_config};
 use crate::{
+    admit::Caller,
     engine,
     error::Error,
     ops::disk::{
@@ -41,8 +42,8 @@ pub(crate) async fn set_config(
     } else {
         unlink::volumes_to_delete(guests, vmid, &mut request).await?
     };
-    let api::SetConfigRequest { mut entries, delete, revert, digest, skip_lock, delete_volumes, .. } =
-        request;
+    let caller = Caller::user(request.skip_lock);
+    let api::SetConfigRequest { mut entries, delete, revert, digest, delete_volumes, .. } = request;
     let names = |volumes: Vec<VolumeId>| -> Vec<String> { volumes.iter().map(ToString::to_string).collect() };
     if delete_volumes {
         if !entries.is_empty() || !revert.is_empty() {
@@ -52,24 +53,24 @@ pub(crate) async fn set_config(
                 reason,
             });
         }
-        let (digest, volumes) = unlink::delete_unused(guests, vmid, &delete, &digest, skip_lock).await?;
+        let (digest, volumes) = unlink::delete_unused(guests, vmid, &delete, &digest, caller).await?;
         return Ok(api::SetConfigResponse { digest, deleted_volumes: names(volumes), ..Default::default() });
     }
-    let imports = begin_imports(guests, vmid, &mut entries, &digest, skip_lock, abandoned).await?;
+    let imports = begin_imports(guests, vmid, &mut entries, &digest, caller, abandoned).await?;
     let plain = guests.volumes.journal.begin(vmid);
     let operation = imports.as_ref().map_or(&plain, |task| &task.operation);
     let changed = async {
         if let Some(task) = &imports {
             import_entries(guests, task, &mut entries).await?;
         }
-        change_config(guests, operation, &entries, &delete, &revert, &digest, skip_lock).await
+        change_config(guests, operation, &entries, &delete, &revert, &digest, caller).await
     };
     let ConfigUpdate { pending, digest, mut warnings } = match &imports {
         Some(task) => task.run(changed).await?,
         None => engine::run(guests, operation, changed).await?,
     };
     drop(imports);
-    let (digest, volumes) = unlink::delete_detached(guests, vmid, &doomed.released, skip_lock)
+    let (digest, volumes) = unlink::delete_detached(guests, vmid, &doomed.released, caller)
         .await?
         .unwrap_or((digest, Vec::new()));
     for kept in doomed.requested.iter().filter(|volume| !volumes.contains(volume)) {
@@ -97,7 +98,7 @@ pub(crate) async fn convert_to_template(
 ) -> Result<api::ConvertToTemplateResponse, Error> {
     if request.r#type() == api::GuestType::Container {
         let entry = api::ConfigEntry { key: "template".to_owned(), value: "1".to_owned() };
-        change::set_config(guests, vmid, &[entry], &[], "", false).await?;
+        change::set_config(guests, vmid, &[entry], &[], "", Caller::USER).await?;
     } else {
         make_template(guests, vmid).await?;
     }

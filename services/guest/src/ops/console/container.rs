@@ -12,9 +12,9 @@ use quorate_types::Vmid;
 
 use super::Target;
 use crate::{
+    admit::{self, Caller, Intent},
     checks::access::Access,
     error::Error,
-    ha::fence,
     registry::{self, Guests},
 };
 
@@ -45,9 +45,10 @@ pub(crate) async fn find_terminal(guests: &Guests, vmid: Vmid, access: Access) -
 }
 
 async fn running_container(guests: &Guests, vmid: Vmid) -> Result<(Arc<Container>, VmConfig), Error> {
-    // Not linearizable: a shell must be available without quorum.
-    let config = registry::config::require_container(vmid, guests.load_config(vmid).await?)?.config;
-    fence::check_not_suspended(guests, vmid)?;
+    let config =
+        admit::check(guests, (vmid, quorate_types::GuestKind::Container), Intent::Observe, Caller::USER)
+            .await?
+            .config;
     Ok((guests.containers.get(vmid).ok_or(Error::NotRunning(vmid.get()))?, config))
 }
 

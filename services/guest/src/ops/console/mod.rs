@@ -18,7 +18,12 @@ use tokio::{net::UnixStream, sync::OwnedSemaphorePermit};
 use tokio_util::sync::CancellationToken;
 
 use self::container::find_terminal;
-use crate::{checks::access::Access, error::Error, ha::fence, registry::Guests};
+use crate::{
+    admit::{self, Caller, Intent},
+    checks::access::Access,
+    error::Error,
+    registry::Guests,
+};
 
 /// Longest time from the end of a console to the cleanup of a guest that has exited.
 const CLEANUP: Duration = Duration::from_secs(3);
@@ -79,7 +84,7 @@ pub(crate) async fn find_console(
     if guests.vm(vmid).is_none_or(|vm| vm.run_state().incoming.is_some()) {
         guests.load_vm_config(vmid).await?;
     }
-    fence::check_not_suspended(guests, vmid)?;
+    admit::check_early(guests, vmid, Intent::Observe, Caller::USER).await?;
     let vm = guests.running_vm(vmid)?;
     let (path, remedy) = match port {
         Some(port) => (RuntimeFiles(&vm.directory).serial(port), "add the port and restart the VM"),

@@ -4,7 +4,6 @@ use std::{
     fs::{self, File},
     io::Read,
     path::PathBuf,
-    process::Command,
 };
 
 use guest_core::container::{
@@ -20,11 +19,12 @@ use quorate_formats::guest::{
     VmConfig,
     container::{Mount, Source, keys},
 };
+use quorate_program::{NO_DEADLINE, Program};
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
 use quorate_types::Vmid;
 
 use crate::{
-    engine::Reservation,
+    admit::Reservation,
     error::Error,
     ops::{
         backup::{
@@ -150,10 +150,12 @@ fn fill(stage: &Stage, mut config: VmConfig, plan: &Plan, mut throttle: Throttle
 pub(crate) fn host_key(stage: &Stage, config: &VmConfig, kind: &str) -> Result<(String, String), String> {
     let comment = format!("root@{}", setup::hostname(stage.vmid, config));
     let path = stage.directory.join(kind);
-    let mut command = Command::new("ssh-keygen");
-    stage::run(command.args(["-q", "-t", kind, "-N", "", "-C", &comment, "-f"]).arg(&path)).map_err(
-        |why| format!("cannot generate SSH host keys: {why}; is the package openssh-client installed?"),
-    )?;
+    let keygen = Program::new("ssh-keygen", "openssh-client");
+    let keygen = keygen.args(["-q", "-t", kind, "-N", "", "-C", &comment, "-f"]).arg(&path);
+    keygen
+        .deadline(NO_DEADLINE)
+        .run_blocking()
+        .map_err(|why| format!("cannot generate SSH host keys: {why}"))?;
     let read =
         |path| fs::read_to_string(path).map_err(|error| format!("cannot read a new SSH host key: {error}"));
     Ok((read(path.clone())?, read(path.with_extension("pub"))?))

@@ -15,15 +15,16 @@ use quorate_formats::{
 use quorate_types::Vmid;
 
 use crate::{
+    admit::{Caller, Intent, admit},
     checks::{firewall, privileges},
-    engine::{self, GuestLock, Permissions, Report},
+    engine::Report,
     error::Error,
     ha::{check_not_ha_resource, takeover},
     ops::{
         disk::templates,
         power::{stop, through_ha::stop_through_ha},
     },
-    registry::{Guests, config::check_lock, creation},
+    registry::{Guests, creation},
     replication::{
         jobs::delete::{forget_guest, remove_replicas},
         sync::destroyed,
@@ -35,7 +36,7 @@ pub(crate) async fn destroy(
     guests: &Arc<Guests>,
     vmid: Vmid,
     unreferenced: bool,
-    skip_lock: bool,
+    caller: Caller,
     purge: bool,
 ) -> Result<Vec<String>, Error> {
     if !purge {
@@ -43,18 +44,10 @@ pub(crate) async fn destroy(
     }
     // A tool finds its volume by name, which the next guest with this VMID gets. It may also rename a template's volume.
     guests.orphans.wait_briefly(vmid).await?;
-    let guest_lock = guests.lock_guest(vmid).await;
-    let loaded = guests.load_latest_config(vmid).await?;
-    if guests.is_running(vmid) {
-        return Err(Error::Running(vmid.get()));
-    }
-    check_lock(vmid, &loaded.config, skip_lock)?;
-    if loaded.config.flag("protection") {
-        return Err(Error::Protected(vmid.get()));
-    }
-    let mut volumes = own_volumes(guests, vmid, &loaded.config).await?;
+    let guest = admit(guests, vmid, Intent::Destroy, caller).await?;
+    let mut volumes = own_volumes(guests, vmid, &guest.config).await?;
     let named: Vec<VolumeId> = volumes.iter().cloned().collect();
-    volumes.extend(templates::with_renamed(guests, &loaded.config, named).await);
+    volumes.extend(templates::with_renamed(guests, &guest.config, named).await);
     if unreferenced {
         // They may be of an earlier guest, and anybody who may create a guest can choose its VMID.
         let held = privileges::current(guests).await?;
@@ -70,7 +63,6 @@ pub(crate) async fn destroy(
     let has_replica = !remove_replicas(guests, vmid).await;
     // First the configuration: a guest without disks could not be told from one whose disks are lost.
     let mut transaction = Transaction::default();
-    transaction.delete(guests.config_path(loaded.kind, vmid), Some(loaded.version));
     firewall::delete_rules(guests, vmid, &mut transaction).await?;
     if has_replica {
         destroyed::declare(guests, vmid, &mut transaction).await?;
@@ -80,13 +72,11 @@ pub(crate) async fn destroy(
         self::purge(guests, vmid, &mut transaction).await?;
     }
     let operation = guests.volumes.journal.begin(vmid);
-    let next = operation.record().committed(&VmConfig::default(), &volumes);
-    engine::transact(guests, &operation, next, transaction, Permissions::Drop).await?;
+    guest.delete(&operation, &volumes, transaction).await?;
     guests.outages.end(vmid);
     takeover::complete(guests, vmid).await;
     takeover::forget_fences(guests, vmid).await;
-    let Report { deleted, kept, error, .. } =
-        engine::settle(guests, &operation, GuestLock::Held(guest_lock)).await;
+    let Report { deleted, kept, error, .. } = guest.settle(&operation).await;
     let reasons = kept.iter().map(|(volume, error)| format!("{volume}: {}", chain(error)));
     let reasons: Vec<String> = reasons.chain(error.map(|error| chain(&error))).collect();
     let freed = deleted.iter().map(ToString::to_string).collect();
@@ -110,7 +100,7 @@ async fn own_volumes(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<B
 pub(crate) async fn stop_for_destroy(
     guests: &Guests,
     vmid: Vmid,
-    skip_lock: bool,
+    caller: Caller,
     purge: bool,
 ) -> Result<(), Error> {
     let config = guests.load_latest_config(vmid).await?.config;
@@ -126,9 +116,9 @@ pub(crate) async fn stop_for_destroy(
     let users = guests.volumes.users_of(&volumes).await?;
     volumes.iter().try_for_each(|volume| users.check(volume, Some(vmid)))?;
     guests.volumes.check_no_overlays(&volumes).await?;
-    match stop::stop(guests, vmid, skip_lock, false).await {
+    match stop::stop(guests, vmid, caller).await {
         Err(Error::HaManaged(_)) if purge => {
-            stop_through_ha(guests, vmid, Duration::ZERO, true, skip_lock).await
+            stop_through_ha(guests, vmid, Duration::ZERO, true, caller.skips_lock()).await
         }
         stopped => stopped,
     }

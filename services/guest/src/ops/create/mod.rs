@@ -17,8 +17,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::destroy::stop_for_destroy;
 use crate::{
+    admit::Caller,
+    admit::Reservation,
     checks::{access::Access, settings},
-    engine::Reservation,
     error::Error,
     ops::{
         power::start::{self, StartOptions},
@@ -165,11 +166,11 @@ pub(crate) async fn destroy(
     vmid: Vmid,
     request: api::DestroyRequest,
 ) -> Result<api::DestroyResponse, Error> {
+    let caller = Caller::user(request.skip_lock);
     if request.force && guests.is_running(vmid) {
-        stop_for_destroy(guests, vmid, request.skip_lock, request.purge).await?;
+        stop_for_destroy(guests, vmid, caller, request.purge).await?;
     }
-    let freed =
-        destroy::destroy(guests, vmid, request.unreferenced_disks, request.skip_lock, request.purge).await?;
+    let freed = destroy::destroy(guests, vmid, request.unreferenced_disks, caller, request.purge).await?;
     Ok(api::DestroyResponse { freed })
 }
 

@@ -3,7 +3,7 @@
 use guestd_container::stage::Located;
 use quorate_formats::guest::{VmConfig, VolumeId, container::Mount};
 
-use crate::{engine::Reservation, error::Error, ops::configure::container::allocate_for};
+use crate::{admit::Reservation, error::Error, ops::configure::container::allocate_for};
 
 impl Reservation<'_> {
     /// Allocates an empty volume for a line, and writes the line with it into `config`. The result is mounted writable.

@@ -18,6 +18,7 @@ use quorate_types::{GuestKind, Vmid};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    admit::Caller,
     checks::{access::Access, privileges},
     error::Error,
     ops::configure::{self, change},
@@ -106,7 +107,9 @@ pub(crate) async fn set_config_releasing(
             references::active(&loaded.config).into_iter().filter(is_released).map(|one| one.key).collect();
         if !keys.is_empty() {
             let digest = loaded.digest();
-            match Box::pin(change::set_config(guests, vmid, &[], &keys, &digest, skip_lock)).await {
+            match Box::pin(change::set_config(guests, vmid, &[], &keys, &digest, Caller::user(skip_lock)))
+                .await
+            {
                 // Another change came first, so the keys may name other volumes now.
                 Err(Error::DigestMismatch(_)) if !abandoned.is_cancelled() => continue,
                 update => response.digest = update?.digest,

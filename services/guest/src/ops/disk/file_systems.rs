@@ -11,33 +11,32 @@ use quorate_formats::guest::{
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
 
-use super::{check_not_template, load_for_change, mount};
+use super::mount;
 use crate::{
+    admit::{Admitted, Caller, Intent, admit},
     error::Error,
     ha,
-    registry::{Guests, LoadedConfig, lease, supervisor::tool},
+    registry::{Guests, lease, supervisor::tool},
 };
 
-/// The configuration of a container whose volumes no task and no other node uses. The caller holds the guest lock.
-pub(super) async fn load_idle(guests: &Guests, vmid: Vmid) -> Result<LoadedConfig, Error> {
-    let loaded = load_for_change(guests, vmid, GuestKind::Container, "", false).await?;
+/// Admits the opening of a container's volumes, unless a task or another node uses them.
+pub(super) async fn admit_idle(guests: &Guests, vmid: Vmid) -> Result<Admitted<'_>, Error> {
+    let guest = admit(guests, (vmid, GuestKind::Container), Intent::OpenDisks, Caller::USER).await?;
     if guests.tasks.is_busy(vmid) {
         return Err(Error::TaskRunning(vmid.get()));
     }
     if let Some(node) = lease::holder(guests, vmid).await?.0.filter(|node| *node != guests.node) {
         return Err(Error::LeaseHeld { vmid: vmid.get(), node });
     }
-    if !guests.is_running(vmid) {
-        ha::check_no_instance(guests, vmid, ha::state_of(guests, vmid).await?).await?;
-        if let Some(node) = ha::takeover::late_writer(guests, vmid).await? {
-            let reason = format!(
-                "the fenced node '{node}' may still write to it; start the container once, which prevents that"
-            );
-            return Err(Error::container(vmid, ROOTFS)(reason));
-        }
+    if !guests.is_running(vmid)
+        && let Some(node) = ha::takeover::late_writer(guests, vmid).await?
+    {
+        let reason = format!(
+            "the fenced node '{node}' may still write to it; start the container once, which prevents that"
+        );
+        return Err(Error::container(vmid, ROOTFS)(reason));
     }
-    crate::replication::scheduled::before_start(guests, vmid).await?;
-    Ok(loaded)
+    Ok(guest)
 }
 
 /// Runs `work` on the root file system and the wanted mount points.
@@ -47,22 +46,19 @@ async fn with<T: Send + 'static>(
     is_wanted: impl Fn(&Mount) -> bool,
     work: impl FnOnce(&FileSystems, &[Mount]) -> Result<T, guestd_container::Error> + Send + 'static,
 ) -> Result<T, Error> {
-    ha::fence::check_not_suspended(guests, vmid)?;
-    let guest_lock = guests.lock_guest(vmid).await;
-    let loaded = load_idle(guests, vmid).await?;
-    let config = loaded.config.clone();
-    check_not_template(vmid, &config)?;
-    let mut mounts = Mount::all(&config).map_err(Error::setting(vmid))?;
+    let mut guest = admit_idle(guests, vmid).await?;
+    let mut mounts = Mount::all(&guest.config).map_err(Error::setting(vmid))?;
     mounts.retain(|one| one.key == ROOTFS || is_wanted(one));
-    let (ids, running) = (IdMap::of(&config).map_err(Error::setting(vmid))?, guests.containers.get(vmid));
+    let (ids, running) =
+        (IdMap::of(&guest.config).map_err(Error::setting(vmid))?, guests.containers.get(vmid));
     if running.is_some() {
         // A stop must not wait for this.
-        drop(guest_lock);
+        drop(guest);
         return Ok(FileSystems::with(&guests.containers, (vmid, running), mounts, ids, work).await?);
     }
-    mount::lock(guests, vmid, loaded).await?;
+    mount::lock(&mut guest).await?;
     let result = FileSystems::with(&guests.containers, (vmid, None), mounts, ids, work).await;
-    mount::unlock(guests, vmid).await?;
+    mount::unlock(&mut guest).await?;
     Ok(result?)
 }
 
@@ -116,23 +112,20 @@ pub(crate) async fn check(
     request: api::CheckFileSystemRequest,
 ) -> Result<api::CheckFileSystemResponse, Error> {
     let vmid = Vmid::try_from(request.vmid)?;
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let loaded = load_idle(&guests, vmid).await?;
-    let config = loaded.config.clone();
-    check_not_template(vmid, &config)?;
+    let mut guest = admit_idle(&guests, vmid).await?;
     if guests.is_running(vmid) {
         return Err(Error::Running(vmid.get()));
     }
-    let mut mounts = Mount::all(&config).map_err(Error::setting(vmid))?;
+    let mut mounts = Mount::all(&guest.config).map_err(Error::setting(vmid))?;
     mounts.retain(|one| one.key == request.key && is_writable_image(one));
     let located = guests.containers.locate_mounts(vmid, mounts).await?;
     let missing = || KeyError::new(&request.key, "the container has no writable ext4 volume with this key");
     let image = located.first().ok_or_else(missing)?;
     stage::check_unused(&guests.storages, vmid, &located).await?;
     let arguments = [OsStr::new(if request.force { "-pf" } else { "-p" }), image.path.as_os_str()];
-    mount::lock(&guests, vmid, loaded).await?;
+    mount::lock(&mut guest).await?;
     let checked = tool::run(&guests, vmid, "e2fsck", &arguments).await;
-    mount::unlock(&guests, vmid).await?;
+    mount::unlock(&mut guest).await?;
     checked.map_err(|reason| volume_failed(&image.mount, reason))?;
     Ok(api::CheckFileSystemResponse {})
 }

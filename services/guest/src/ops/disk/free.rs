@@ -8,9 +8,10 @@ use quorate_formats::{
 };
 
 use crate::{
+    admit::{Caller, Intent, check_config},
     checks::{access::Access, earlier_guests},
     error::{Error, VolumeError},
-    registry::{Guests, config::check_lock},
+    registry::Guests,
 };
 
 /// Deletes a file or a volume. With `force`, a reference to a file, or that of a volume's stopped owner, does not prevent it.
@@ -62,7 +63,7 @@ async fn check_owner_is_idle(guests: &Guests, volume: &VolumeId) -> Result<(), E
     let Some(placement) = guests.placement(vmid).await? else { return Ok(()) };
     let file = guests.store.get_linearizable(&placement.config_path(vmid)).await?;
     let config = file.and_then(|file| VmConfig::parse(&file.content).ok());
-    config.map_or(Ok(()), |config| check_lock(vmid, &config, false))
+    Ok(config.map_or(Ok(()), |config| check_config(vmid, &config, Intent::Configure, Caller::USER))?)
 }
 
 /// Only a guest's own node knows its tasks and its process. On LVM, that node would go on writing to the extents of a deleted

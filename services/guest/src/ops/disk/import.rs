@@ -23,10 +23,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::copy::{self, requested_format};
 use crate::{
-    engine::{self, Operation},
+    admit::{self, Caller, Intent, admit},
+    engine::Operation,
     error::Error,
-    ops::{configure::change::change_config, migrate},
-    registry::{Guests, config::check_lock},
+    ops::configure::change::change_config,
+    registry::Guests,
     task::{ProgressSink, Task},
 };
 
@@ -66,7 +67,7 @@ pub(crate) async fn begin_imports(
     vmid: Vmid,
     entries: &mut [ConfigEntry],
     expected_digest: &str,
-    skip_lock: bool,
+    caller: Caller,
     abandoned: &CancellationToken,
 ) -> Result<Option<Task>, Error> {
     expand_volume_names(guests, entries).await;
@@ -74,11 +75,8 @@ pub(crate) async fn begin_imports(
         return Ok(None);
     }
     // `set_config` repeats these checks, but only after the copy.
-    let loaded = guests.load_latest_vm_config(vmid).await?;
-    if !expected_digest.is_empty() && expected_digest != loaded.digest() {
-        return Err(Error::DigestMismatch(vmid.get()));
-    }
-    check_lock(vmid, &loaded.config, skip_lock)?;
+    let loaded = admit::check(guests, (vmid, GuestKind::Vm), Intent::Configure, caller).await?;
+    admit::check_digest(vmid, &loaded, expected_digest)?;
     entries.iter().try_for_each(|entry| keys::check(&entry.key, &entry.value))?;
     let task = Task::begin(guests, vmid, ProgressSink::new(|_| ()))?;
     task.cancel_with(abandoned);
@@ -120,8 +118,8 @@ pub(crate) async fn import_disk(
     request: &ImportDiskRequest,
 ) -> Result<(String, VolumeId), Error> {
     let (vmid, format) = (Vmid::try_from(request.vmid)?, requested_format(&request.format)?);
-    let (config, key) = (guests.load_latest_vm_config(vmid).await?.config, &request.target_disk);
-    check_lock(vmid, &config, false)?;
+    let config = admit::check(guests, (vmid, GuestKind::Vm), Intent::Configure, Caller::USER).await?.config;
+    let key = &request.target_disk;
     let is_free = Slot::of(key).is_some() && config.get(key).is_none() && config.pending().get(key).is_none();
     if !key.is_empty() && !is_free {
         let reason = format!("'{}' is not a free disk key, such as scsi1", key.escape_debug());
@@ -134,7 +132,10 @@ pub(crate) async fn import_disk(
         }
         let value = format!("{volume},size={}", property::print_size(bytes));
         let entries = [ConfigEntry { key: key.clone(), value }];
-        if change_config(guests, &task.operation, &entries, &[], &[], "", false).await?.pending.contains(key)
+        if change_config(guests, &task.operation, &entries, &[], &[], "", Caller::USER)
+            .await?
+            .pending
+            .contains(key)
         {
             task.progress.log(format!("{key} is pending until the next start"));
         }
@@ -144,15 +145,12 @@ pub(crate) async fn import_disk(
 }
 
 async fn add_unused(guests: &Guests, operation: &Operation, volume: &VolumeId) -> Result<String, Error> {
-    let vmid = operation.vmid();
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = guests.load_latest_vm_config(vmid).await?;
-    check_lock(vmid, &loaded.config, false)?;
+    let mut guest = admit(guests, (operation.vmid(), GuestKind::Vm), Intent::Configure, Caller::USER).await?;
     let mut keys = (0..=u8::MAX).map(|number| format!("unused{number}"));
-    let key = keys.find(|key| loaded.config.get(key).is_none());
+    let key = keys.find(|key| guest.config.get(key).is_none());
     let key = key.ok_or_else(|| KeyError::new("unused255", "the VM has too many unused disks"))?;
-    loaded.config.set(&key, &volume.to_string());
-    engine::commit(guests, operation, &loaded, &loaded.config, &[]).await?;
+    guest.config.set(&key, &volume.to_string());
+    guest.commit(operation, &[]).await?;
     Ok(key)
 }
 
@@ -179,8 +177,7 @@ async fn import_image(
 /// Rejects a guest whose migration began before the volume was reserved. A later one finds the reservation.
 async fn check_not_migrating(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let _guest_lock = guests.lock_guest(vmid).await;
-    let config = guests.load_latest_vm_config(vmid).await?.config;
-    check_lock(vmid, &config, config.get(migrate::ID).is_none())
+    admit::check(guests, (vmid, GuestKind::Vm), Intent::ReadDisks, Caller::Recovery).await.map(drop)
 }
 
 async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Source, Place), Error> {

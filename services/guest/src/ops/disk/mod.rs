@@ -28,27 +28,4 @@ pub(crate) mod templates;
 mod tests;
 pub(crate) mod unlink;
 
-use quorate_types::{GuestKind, Vmid};
-
-pub(crate) use self::templates::{check_not_template, needs_base_images};
-use crate::{
-    engine,
-    error::Error,
-    registry::{Guests, LoadedConfig, config::check_lock},
-};
-
-/// Reads the latest configuration, and rejects one that is locked or differs from a given digest.
-async fn load_for_change(
-    guests: &Guests,
-    vmid: Vmid,
-    kind: GuestKind,
-    expected_digest: &str,
-    skip_lock: bool,
-) -> Result<LoadedConfig, Error> {
-    let loaded = engine::load(guests, vmid, kind).await?;
-    if !expected_digest.is_empty() && expected_digest != loaded.digest() {
-        return Err(Error::DigestMismatch(vmid.get()));
-    }
-    check_lock(vmid, &loaded.config, skip_lock)?;
-    Ok(loaded)
-}
+pub(crate) use self::templates::needs_base_images;

@@ -8,19 +8,16 @@ use quorate_client::Transaction;
 use quorate_daemon::status;
 use quorate_formats::{guest::container::Mount, paths};
 use quorate_proto::guest::v1 as api;
-use quorate_types::{Reason, Vmid};
+use quorate_types::{GuestKind, Reason, Vmid};
 use tonic::Code;
 
-use super::{check_not_template, file_systems::load_idle};
+use super::file_systems::admit_idle;
 use crate::{
+    admit::{Admitted, Caller, Intent, MOUNT_LOCK, admit_holding},
     error::Error,
-    ha,
     ops::migrate::container::RESTART,
-    registry::{Guests, LoadedConfig},
+    registry::Guests,
 };
-
-/// The lock of a mounted container.
-pub(crate) const LOCK: &str = "mounted";
 
 /// `MountContainer`.
 pub(crate) async fn mount(
@@ -28,20 +25,18 @@ pub(crate) async fn mount(
     request: api::MountContainerRequest,
 ) -> Result<api::MountContainerResponse, Error> {
     let vmid = Vmid::try_from(request.vmid)?;
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let loaded = load_idle(&guests, vmid).await?;
-    check_not_template(vmid, &loaded.config)?;
+    let mut guest = admit_idle(&guests, vmid).await?;
     if guests.is_running(vmid) {
         return Err(Error::Running(vmid.get()));
     }
     // A recursive `chown` of the container must not reach the host's files.
     let (skipped, volumes): (Vec<Mount>, Vec<Mount>) =
-        Mount::all(&loaded.config).map_err(Error::setting(vmid))?.into_iter().partition(Mount::is_of_host);
-    let ids = IdMap::of(&loaded.config).map_err(Error::setting(vmid))?;
+        Mount::all(&guest.config).map_err(Error::setting(vmid))?.into_iter().partition(Mount::is_of_host);
+    let ids = IdMap::of(&guest.config).map_err(Error::setting(vmid))?;
     let located = guests.containers.locate_mounts(vmid, volumes).await?;
-    lock(&guests, vmid, loaded).await?;
+    lock(&mut guest).await?;
     if let Err(error) = host_mount::mount(&guests.storages, vmid, &located, ids).await {
-        if let Err(error) = unlock(&guests, vmid).await {
+        if let Err(error) = unlock(&mut guest).await {
             tracing::warn!(%vmid, %error, "cannot unlock a container after a failed mount");
         }
         return Err(error.into());
@@ -58,7 +53,7 @@ pub(crate) async fn unmount(
     request: api::UnmountContainerRequest,
 ) -> Result<api::UnmountContainerResponse, Error> {
     let vmid = Vmid::try_from(request.vmid)?;
-    let _guest_lock = guests.lock_guest(vmid).await;
+    let guest_lock = guests.lock_guest(vmid).await;
     if host_mount::is_mounted(&guests.storages.node, vmid) {
         // A configuration that was moved or broken by hand must not keep the volumes mounted.
         let config = guests.load_config(vmid).await.map(|loaded| loaded.config).unwrap_or_default();
@@ -67,13 +62,15 @@ pub(crate) async fn unmount(
         let located = guests.containers.locate_mounts(vmid, volumes).await.unwrap_or_default();
         host_mount::unmount(&guests.storages, vmid, &located).await?;
     }
-    unlock(&guests, vmid).await?;
+    let target = (vmid, GuestKind::Container);
+    remove_lock(&mut admit_holding(&guests, target, &guest_lock, Intent::Configure, Caller::Recovery).await?)
+        .await?;
     Ok(api::UnmountContainerResponse {})
 }
 
 /// Keeps HA and other nodes from the volumes of a stopped container, since no guard would fence their user.
-pub(super) async fn lock(guests: &Guests, vmid: Vmid, mut loaded: LoadedConfig) -> Result<(), Error> {
-    let ha = ha::state_of(guests, vmid).await?;
+pub(super) async fn lock(guest: &mut Admitted<'_>) -> Result<(), Error> {
+    let (vmid, ha) = (guest.vmid(), guest.ha().await?);
     if ha.is_managed {
         let message = format!(
             "cannot open the volumes of container {vmid}, because HA could move it; first run 'ha-manager set ct:{vmid} --state ignored'"
@@ -86,22 +83,23 @@ pub(super) async fn lock(guests: &Guests, vmid: Vmid, mut loaded: LoadedConfig) 
         )
         .into());
     }
-    loaded.config.set("lock", LOCK);
-    // Left by a migration that was unlocked by hand. It would start the container later.
-    loaded.config.remove(RESTART);
-    let mut transaction = Transaction::default();
-    transaction.put(guests.config_path(loaded.kind, vmid), loaded.config.to_string(), Some(loaded.version));
-    transaction.check(paths::HA_RESOURCES, ha.version);
-    guests.store.transact(transaction).await?;
-    guests.notify_changed(vmid);
-    Ok(())
+    guest.config.set("lock", MOUNT_LOCK);
+    // A migration that was unlocked by hand has left this key, which would start the container later.
+    guest.config.remove(RESTART);
+    let mut unmanaged = Transaction::default();
+    unmanaged.check(paths::HA_RESOURCES, ha.version);
+    guest.save_with(unmanaged).await
 }
 
-pub(super) async fn unlock(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
-    let mut loaded = guests.load_container_config(vmid).await?;
-    if loaded.config.lock() != Some(LOCK) {
-        return Ok(());
+/// Undoes [`lock`].
+pub(super) async fn unlock(guest: &mut Admitted<'_>) -> Result<(), Error> {
+    guest.reload().await?;
+    remove_lock(guest).await
+}
+
+async fn remove_lock(guest: &mut Admitted<'_>) -> Result<(), Error> {
+    if guest.config.lock() == Some(MOUNT_LOCK) {
+        guest.config.remove("lock");
     }
-    loaded.config.remove("lock");
-    guests.save_config(vmid, &loaded, loaded.config.to_string()).await
+    guest.save().await
 }

@@ -13,11 +13,12 @@ use std::{
 };
 
 use guestd_volumes::{Placement, VolumeUsers};
-use quorate_client::Priority;
+use quorate_client::{Priority, Transaction};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{VmConfig, VolumeId, container::Mount, drive::Slot, references},
     migration::Record,
+    paths::DELETIONS,
     settings::STORAGE,
     syntax::property,
 };
@@ -33,7 +34,7 @@ use tokio::{
 
 use super::gaps::{self, Listings};
 use crate::{
-    engine,
+    admit::{Caller, Intent, admit_holding},
     error::{Error, VolumeError},
     ops::snapshot::container::native::TEMPORARY,
     registry::{Guests, creation},
@@ -270,16 +271,20 @@ async fn examine(
     if changes.is_empty() && found.is_empty() {
         return Ok(());
     }
-    let _guest_lock = lock()?;
+    let guest_lock = lock()?;
     if guests.placement(vmid).await? != placement || read().await?.unwrap_or_default() != text {
         return Err(busy());
     }
     if !request.dry_run && !changes.is_empty() {
-        let loaded = guests.load_latest_config(vmid).await?;
-        if loaded.text != text {
+        let mut guest = admit_holding(guests, vmid, &guest_lock, Intent::Configure, Caller::Recovery).await?;
+        if guest.text != text {
             return Err(busy());
         }
-        match engine::commit_found(guests, vmid, &loaded, &config, deletions).await {
+        guest.config = config;
+        // A `pvesm free` that has begun since the search may delete a volume that was found.
+        let mut no_deletion = Transaction::default();
+        no_deletion.check(DELETIONS, deletions);
+        match guest.save_with(no_deletion).await {
             Err(Error::DigestMismatch(_)) => return Err(busy()),
             committed => committed?,
         }

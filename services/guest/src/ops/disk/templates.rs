@@ -12,17 +12,12 @@ use quorate_formats::guest::{
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
+    admit::{Admitted, Caller, Intent, admit, check_config},
     error::{Error, VolumeError},
     ha::check_not_ha_resource,
     ops::{configure, snapshot::container::native::discard_temporary_snapshot},
-    registry::{Guests, config::check_lock},
-    replication::sync::ops::guard,
+    registry::Guests,
 };
-
-/// Rejects a template.
-pub(crate) fn check_not_template(vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
-    if config.flag("template") { Err(Error::Template(vmid.get())) } else { Ok(()) }
-}
 
 /// Whether a reference is one of the disks that become base images. CDs and cloud-init drives do not.
 fn is_own_disk(vmid: Vmid, reference: &Reference) -> bool {
@@ -38,29 +33,23 @@ pub(crate) fn needs_base_images(vmid: Vmid, config: &VmConfig) -> bool {
 /// `qm template`.
 pub(crate) async fn make_template(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     check_not_ha_resource(guests, vmid).await?;
-    let _guest_lock = guests.lock_guest(vmid).await;
-    make_template_holding_lock(guests, vmid).await?;
+    convert(&mut admit(guests, (vmid, GuestKind::Vm), Intent::Convert, Caller::USER).await?).await?;
     guests.cluster_log(Priority::Info, format!("guest {vmid} is now a template")).await;
     Ok(())
 }
 
-/// Like [`make_template`], for a caller that holds the guest lock. Returns the new configuration.
+/// Turns a VM that was admitted for [`Intent::Convert`] into a template.
 ///
 /// `template: 1` is written first and the new names last. After an interruption the VM cannot start.
-pub(crate) async fn make_template_holding_lock(guests: &Guests, vmid: Vmid) -> Result<VmConfig, Error> {
-    let mut loaded = guests.load_latest_vm_config(vmid).await?;
-    check_lock(vmid, &loaded.config, false)?;
-    if guests.is_running(vmid) {
-        return Err(Error::Running(vmid.get()));
-    }
-    if let Some((name, _)) = loaded.config.snapshots().next() {
+pub(crate) async fn convert(guest: &mut Admitted<'_>) -> Result<(), Error> {
+    let (guests, vmid) = (guest.guests(), guest.vmid());
+    if let Some((name, _)) = guest.config.snapshots().next() {
         let reason = format!("VM {vmid} has snapshots, such as '{name}'; delete them, or clone the VM first");
         return Err(Error::InvalidField { field: "vmid", reason });
     }
-    guard::reject(guests, vmid, "it cannot become a template").await?;
     // A template never starts, so they would wait forever.
-    configure::change::apply_pending(&mut loaded.config);
-    let mut disks = match references::disks(&loaded.config, |one| is_own_disk(vmid, one)) {
+    configure::change::apply_pending(&mut guest.config);
+    let mut disks = match references::disks(&guest.config, |one| is_own_disk(vmid, one)) {
         Ok(disks) => disks,
         Err(reference) => {
             return Err(guests.storages.unsupported(&reference, "move or detach it first").await.into());
@@ -72,53 +61,51 @@ pub(crate) async fn make_template_holding_lock(guests: &Guests, vmid: Vmid) -> R
     let volumes: Vec<VolumeId> = disks.iter().map(|disk| disk.volume.clone()).collect();
     // A new name takes a volume away from others just as its deletion would.
     guests.volumes.check_removable(vmid, &volumes).await?;
-    if !loaded.config.flag("template") {
+    if !guest.config.flag("template") {
         for disk in &disks {
             guests.volumes.check_volume(&disk.volume).await.map_err(Error::about_key(&disk.key))?;
         }
     }
-    guard::before_write(guests, vmid, &volumes).await?;
-    loaded.config.set("template", "1");
-    guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;
-    make_bases(guests, vmid, &volumes).await
+    guest.allow_overwrite(&volumes).await?;
+    guest.config.set("template", "1");
+    guest.save().await?;
+    make_bases(guest, &volumes).await
 }
 
-/// Turns volumes of a template into base images, and returns the new configuration. The caller holds the guest lock.
+/// Turns volumes of a template into base images.
 ///
 /// After a failure or a crash, the engine completes it.
-pub(crate) async fn make_bases(guests: &Guests, vmid: Vmid, volumes: &[VolumeId]) -> Result<VmConfig, Error> {
-    let operation = guests.volumes.journal.begin(vmid);
+pub(crate) async fn make_bases(guest: &mut Admitted<'_>, volumes: &[VolumeId]) -> Result<(), Error> {
+    let operation = guest.guests().volumes.journal.begin(guest.vmid());
     let bases: BTreeSet<VolumeId> = volumes.iter().map(VolumeId::without_base).collect();
     operation.save(Record { bases: bases.clone(), ..operation.record() }).await?;
-    let config = rename_to_bases(guests, vmid, bases).await?;
-    operation.save(Record { bases: BTreeSet::new(), ..operation.record() }).await?;
-    Ok(config)
+    guest.reload().await?;
+    rename_to_bases(guest, bases).await?;
+    Ok(operation.save(Record { bases: BTreeSet::new(), ..operation.record() }).await?)
 }
 
 /// The steps of [`make_bases`]. They can be repeated, as a storage finds each volume under either name.
 pub(crate) async fn rename_to_bases(
-    guests: &Guests,
-    vmid: Vmid,
+    guest: &mut Admitted<'_>,
     mut volumes: BTreeSet<VolumeId>,
-) -> Result<VmConfig, Error> {
-    let mut loaded = guests.load_latest_config(vmid).await?;
-    let mut renamed = Ok(());
-    for reference in references::active(&loaded.config) {
+) -> Result<(), Error> {
+    let (guests, mut renamed) = (guest.guests(), Ok(()));
+    for reference in references::active(&guest.config) {
         let Some(volume) = reference.volume().filter(|volume| volumes.remove(&volume.without_base())) else {
             continue;
         };
-        if loaded.kind == GuestKind::Container {
+        if guest.kind == GuestKind::Container {
             discard_temporary_snapshot(guests, volume).await;
         }
         match guests.storages.with_plugin(volume, |plugin, volume| plugin.make_base(volume)).await {
-            Ok(base) => references::rename(&mut loaded.config, |old| {
+            Ok(base) => references::rename(&mut guest.config, |old| {
                 (old.without_base() == volume.without_base()).then(|| base.clone())
             }),
             Err(error) => renamed = Err(Error::about_key(&reference.key)(error)),
         }
     }
-    guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;
-    renamed.map(|()| loaded.config)
+    guest.save().await?;
+    renamed
 }
 
 /// Waits for the storage tools that an earlier guestd has left at work on a template, as one may still rename a volume. Call it
@@ -157,7 +144,9 @@ pub(crate) async fn with_renamed(
 pub(crate) async fn check_startable(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
     let mut next = config.clone();
     next.apply_pending();
-    check_not_template(vmid, &next)?;
+    // A config lock ends, and so is no reason why the guest could never start.
+    next.remove("lock");
+    check_config(vmid, &next, Intent::Start { has_run: false }, Caller::USER)?;
     for reference in references::active(&next).iter().filter(|one| one.is_attached() && !one.is_read_only) {
         if let Some(volume) = reference.volume() {
             check_writable(guests, vmid, volume).await?;

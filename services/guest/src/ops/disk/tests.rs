@@ -85,7 +85,7 @@ impl Node {
     }
 
     async fn destroy(&self, number: u32) -> Result<Vec<String>, Error> {
-        destroy::destroy(&self.guests, vmid(number), false, false, false).await
+        destroy::destroy(&self.guests, vmid(number), false, crate::admit::Caller::USER, false).await
     }
 }
 
@@ -222,9 +222,15 @@ async fn a_base_image_stays_while_an_overlay_needs_it_even_if_no_configuration_s
     assert_fails(node.destroy(100).await, "VOLUME_REFERENCED", text);
     assert_fails(node.guests.volumes.free_requested(&volume).await, "VOLUME_REFERENCED", text);
     assert_fails(node.overwrite(&volume, Vec::new()).await, "VOLUME_REFERENCED", text);
-    let convert =
-        configure::change::set_config(&node.guests, vmid(100), &[], &["template".to_owned()], "", false)
-            .await;
+    let convert = configure::change::set_config(
+        &node.guests,
+        vmid(100),
+        &[],
+        &["template".to_owned()],
+        "",
+        crate::admit::Caller::USER,
+    )
+    .await;
     assert_fails(convert, "VOLUME_REFERENCED", text);
     assert_fails(
         templates::check_writable(&node.guests, vmid(102), &volume).await,
@@ -395,8 +401,10 @@ async fn only_an_unused_disk_that_nothing_needs_is_unlinked_with_its_volume() {
     let text = "scsi0: local:100/a.raw\nunused0: local:100/b.raw\nunused1: local:100/c.raw\n\
                 unused2: local:101/d.raw\n\n[old]\nscsi1: local:100/c.raw\n";
     node.configure("hp1", 100, text);
-    let unlink =
-        async |key: &str| unlink::delete_unused(&node.guests, vmid(100), &[key.to_owned()], "", false).await;
+    let unlink = async |key: &str| {
+        unlink::delete_unused(&node.guests, vmid(100), &[key.to_owned()], "", crate::admit::Caller::USER)
+            .await
+    };
     assert_fails(unlink("scsi0").await, "KEY_INVALID", "expected an unused disk");
     assert_fails(unlink("unused1").await, "VOLUME_REFERENCED", "old.scsi1");
     assert_fails(unlink("unused2").await, "KEY_INVALID", "that the guest owns");

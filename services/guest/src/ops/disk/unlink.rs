@@ -11,10 +11,11 @@ use quorate_proto::guest::v1::{SetConfigRequest, VolumeDeletion};
 use quorate_types::Vmid;
 
 use crate::{
+    admit::{Caller, Intent, admit},
     engine::{self, GuestLock},
     error::{Error, VolumeError},
     ops::configure::change::{apply_changes, revert_pending},
-    registry::{Guests, LoadedConfig, config::check_lock},
+    registry::Guests,
 };
 
 /// The volumes that go with the keys that a request deletes.
@@ -38,9 +39,9 @@ pub(crate) async fn volumes_to_delete(
         return Ok(Doomed::default());
     }
     super::templates::wait_for_renames(guests, vmid).await?;
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let loaded = guests.load_latest_config(vmid).await?;
-    let mut doomed = references::active(&loaded.config);
+    let mut guest = admit(guests, vmid, Intent::Configure, Caller::user(request.skip_lock)).await?;
+    guest.check_digest(&request.digest)?;
+    let mut doomed = references::active(&guest.config);
     doomed.retain(|one| {
         let is_own = one.volume().is_some() && one.owner() == Some(vmid) && !one.is_cdrom;
         is_own && request.delete.contains(&one.key) && (one.is_unused() || deletion == VolumeDeletion::All)
@@ -48,34 +49,21 @@ pub(crate) async fn volumes_to_delete(
     if doomed.is_empty() {
         return Ok(Doomed::default());
     }
-    if loaded.config.flag("protection") {
+    if guest.config.flag("protection") {
         return Err(Error::Protected(vmid.get()));
     }
-    check_unchanged(vmid, &loaded, &request.digest, request.skip_lock)?;
     request.delete.retain(|key| !doomed.iter().any(|one| one.key == *key && one.is_unused()));
     let requested: Vec<VolumeId> =
         doomed.iter().filter_map(Reference::volume).map(VolumeId::without_base).collect();
     // Whether a running guest releases a disk is known only afterwards, so assume that it does.
-    let mut config = loaded.config;
+    let config = &mut guest.config;
     let entries: Vec<(&str, String)> =
         request.entries.iter().map(|entry| (entry.key.as_str(), entry.value.clone())).collect();
-    revert_pending(&mut config, &request.revert);
-    apply_changes(&mut config, &entries, &request.delete, false);
-    let keys = unused_keys(&config, &requested);
-    let released = remove_unused(guests, vmid, &mut config, &keys).await?;
+    revert_pending(config, &request.revert);
+    apply_changes(config, &entries, &request.delete, false);
+    let keys = unused_keys(config, &requested);
+    let released = remove_unused(guests, vmid, config, &keys).await?;
     Ok(Doomed { requested, released })
-}
-
-fn check_unchanged(
-    vmid: Vmid,
-    loaded: &LoadedConfig,
-    expected_digest: &str,
-    skip_lock: bool,
-) -> Result<(), Error> {
-    if !expected_digest.is_empty() && expected_digest != loaded.digest() {
-        return Err(Error::DigestMismatch(vmid.get()));
-    }
-    check_lock(vmid, &loaded.config, skip_lock)
 }
 
 /// The `unusedN` keys that name one of the volumes.
@@ -119,7 +107,7 @@ pub(crate) async fn delete_detached(
     guests: &Arc<Guests>,
     vmid: Vmid,
     volumes: &[VolumeId],
-    skip_lock: bool,
+    caller: Caller,
 ) -> Result<Option<(String, Vec<VolumeId>)>, Error> {
     if volumes.is_empty() {
         return Ok(None);
@@ -129,7 +117,7 @@ pub(crate) async fn delete_detached(
     if keys.is_empty() {
         return Ok(None);
     }
-    delete_unused(guests, vmid, &keys, &loaded.digest(), skip_lock).await.map(Some)
+    delete_unused(guests, vmid, &keys, &loaded.digest(), caller).await.map(Some)
 }
 
 /// Removes `unusedN` keys and deletes their volumes, also while the guest runs. Returns the new digest, and the volumes.
@@ -138,23 +126,21 @@ pub(crate) async fn delete_unused(
     vmid: Vmid,
     keys: &[String],
     expected_digest: &str,
-    skip_lock: bool,
+    caller: Caller,
 ) -> Result<(String, Vec<VolumeId>), Error> {
     super::templates::wait_for_renames(guests, vmid).await?;
-    let guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = guests.load_latest_config(vmid).await?;
-    check_unchanged(vmid, &loaded, expected_digest, skip_lock)?;
-    if loaded.config.flag("protection") {
+    let mut guest = admit(guests, vmid, Intent::Configure, caller).await?;
+    guest.check_digest(expected_digest)?;
+    if guest.config.flag("protection") {
         return Err(Error::Protected(vmid.get()));
     }
-    let volumes = remove_unused(guests, vmid, &mut loaded.config, keys).await?;
-    let volumes = super::templates::with_renamed(guests, &loaded.config, volumes).await;
+    let volumes = remove_unused(guests, vmid, &mut guest.config, keys).await?;
+    let volumes = super::templates::with_renamed(guests, &guest.config, volumes).await;
     let operation = guests.volumes.journal.begin(vmid);
     // A disk becomes unused only once QEMU has closed it.
-    engine::commit(guests, &operation, &loaded, &loaded.config, &volumes).await?;
-    let digest =
-        guests.written_digest(&guests.config_path(loaded.kind, vmid), &loaded.config.to_string()).await;
-    drop(guest_lock);
+    guest.commit(&operation, &volumes).await?;
+    let digest = guest.written_digest().await;
+    drop(guest);
     let report = engine::settle(guests, &operation, GuestLock::Take).await;
     let failure = report.kept.into_iter().map(|(_, error)| error.into()).chain(report.error).next();
     failure.map_or(Ok((digest, volumes)), Err)

@@ -8,7 +8,6 @@ use quorate_formats::{
         VmConfig, keys,
         references::{self, Reference, Target},
     },
-    paths,
     settings::excerpt,
     syntax::property,
 };
@@ -19,8 +18,9 @@ use quorate_proto::guest::v1::{
 use quorate_types::Vmid;
 
 use crate::{
+    admit::{Caller, Intent, admit},
     error::Error,
-    registry::{Guests, config::check_lock},
+    registry::Guests,
     replication::jobs::list::replicas,
 };
 
@@ -102,18 +102,10 @@ pub(crate) async fn hand_over_clone(guests: &Guests, vmid: Vmid, target: &str) -
     if target.is_empty() || target == guests.node {
         return Ok(());
     }
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let loaded = guests.load_latest_config(vmid).await?;
+    let guest = admit(guests, vmid, Intent::Configure, Caller::USER).await?;
     if guests.is_running(vmid) {
         return Err(Error::Running(vmid.get()));
     }
-    check_lock(vmid, &loaded.config, false)?;
-    check_clone_target(guests, &loaded.config, "", target).await?;
-    guests.store.ensure_dir(&paths::guest_directory(target, loaded.kind)).await?;
-    let (from, mut transaction) = (guests.config_path(loaded.kind, vmid), Transaction::default());
-    transaction.check(&from, loaded.version);
-    transaction.rename(from, paths::guest_config(target, loaded.kind, vmid));
-    guests.store.transact(transaction).await?;
-    guests.notify_changed(vmid);
-    Ok(())
+    check_clone_target(guests, &guest.config, "", target).await?;
+    Ok(guest.move_to(target, Transaction::default()).await.map(drop)?)
 }

@@ -29,13 +29,10 @@ mod volumes;
 use quorate_formats::guest::VmConfig;
 use quorate_types::Vmid;
 
-use crate::{
-    error::Error,
-    registry::{Guests, LoadedConfig},
-};
+use crate::{admit::Admitted, error::Error};
 
-/// The configuration key with the ID of the migration that holds the lock.
-pub(crate) const ID: &str = "migrationid";
+pub(crate) use guest_core::admission::MIGRATION_ID as ID;
+
 /// Maximum length of a migration ID.
 const ID_MAX: usize = 64;
 
@@ -70,11 +67,10 @@ fn check_config(vmid: Vmid, config: &VmConfig, id: &str) -> Result<(), Error> {
     }
 }
 
-async fn remove_lock(guests: &Guests, vmid: Vmid, loaded: &mut LoadedConfig) -> Result<(), Error> {
-    loaded.config.remove("lock");
-    loaded.config.remove(ID);
-    let text = loaded.config.to_string();
-    guests.save_config(vmid, loaded, text).await
+async fn remove_lock(guest: &mut Admitted<'_>) -> Result<(), Error> {
+    guest.config.remove("lock");
+    guest.config.remove(ID);
+    guest.save().await
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use quorate_daemon::clock::now;
 use quorate_formats::{
     guest::{Lease, VolumeId, lease},
     migration::{Record, State},
-    paths,
 };
 use quorate_proto::guest::v1::{BeginMigrationRequest, BeginMigrationResponse};
 use quorate_types::{GuestKind, Vmid};
@@ -22,10 +21,10 @@ use super::{
     volumes::{foreign_volume_obstacles, map_volumes},
 };
 use crate::{
+    admit::{self, Caller, Intent, admit, admit_holding},
     error::Error,
-    ha::check_ha,
     ops::disk::templates::wait_for_renames,
-    registry::{self, Guests, config::check_lock},
+    registry::{self, Guests},
     replication::{
         scheduled,
         sync::{self, ops::migration as replicated},
@@ -42,13 +41,14 @@ pub(crate) async fn begin_migration(
     let &BeginMigrationRequest { for_ha, restart, check_only, .. } = request;
     let (vmid, id) = (Vmid::try_from(request.vmid)?, request.migration_id.as_str());
     check_id(id)?;
-    check_ha(guests, vmid, for_ha).await?;
+    let caller = Caller::of(for_ha, false);
+    admit::check_early(guests, vmid, Intent::Migrate, caller).await?;
     if !check_only {
         wait_for_renames(guests, vmid).await?;
         flush_early(guests, vmid).await?;
     }
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = guests.load_latest_config(vmid).await?;
+    // The config lock is checked below, because a retry finds its own.
+    let mut guest = admit(guests, vmid, Intent::Migrate, caller.skipping_lock()).await?;
     // The commit would reject this only after the guest has been paused.
     if guests.is_running(vmid)
         && let Some(node) = registry::lease::holder(guests, vmid).await?.0.filter(|node| *node != guests.node)
@@ -56,34 +56,34 @@ pub(crate) async fn begin_migration(
         return Err(Error::LeaseHeld { vmid: vmid.get(), node });
     }
     // Before the lock is set, so that missing volumes leave the guest unlocked.
-    let mut begun = match loaded.kind {
-        GuestKind::Vm => vm::inspect(guests, vmid, &loaded.config).await?,
-        GuestKind::Container => container::inspect(guests, vmid, &loaded.config, restart).await?,
+    let mut begun = match guest.kind {
+        GuestKind::Vm => vm::inspect(guests, vmid, &guest.config).await?,
+        GuestKind::Container => container::inspect(guests, vmid, &guest.config, restart).await?,
     };
-    replicated::plan(guests, vmid, request, &loaded.config, &mut begun).await?;
+    replicated::plan(guests, vmid, request, &guest.config, &mut begun).await?;
     scheduled::plan_migration(guests, vmid, request, &mut begun).await?;
     // A retry finds its own ID and gets the same response.
-    if check_only {
-        check_lock(vmid, &loaded.config, false)?;
-    } else if loaded.config.get(ID) != Some(id) {
-        check_lock(vmid, &loaded.config, false)?;
-        loaded.config.set("lock", "migrate");
-        loaded.config.set(ID, id);
-        // A failed start may have left the key.
-        loaded.config.remove(RESTART);
-        if restart && guests.containers.get(vmid).is_some() {
-            loaded.config.set(RESTART, "1");
-        }
-        let text = loaded.config.to_string();
-        guests.save_config(vmid, &loaded, text).await?;
+    let is_retry = !check_only && guest.config.get(ID) == Some(id);
+    if !is_retry {
+        admit::check_config(vmid, &guest.config, Intent::Migrate, caller)?;
     }
-    // From here on, `loaded` is only the copy for the target.
+    if !is_retry && !check_only {
+        guest.config.set("lock", "migrate");
+        guest.config.set(ID, id);
+        // A failed start may have left the key.
+        guest.config.remove(RESTART);
+        if restart && guests.containers.get(vmid).is_some() {
+            guest.config.set(RESTART, "1");
+        }
+        guest.save().await?;
+    }
+    // From here on, the configuration is only the copy for the target.
     if let Some(running) = guests.vm(vmid) {
-        vm::inspect_running(guests, &running, &mut loaded.config, &mut begun).await?;
+        vm::inspect_running(guests, &running, &mut guest.config, &mut begun).await?;
     }
     begun.obstacles.extend(foreign_volume_obstacles(guests, vmid, &begun.volumes).await?);
     let status = Some(guests.status(vmid).await?);
-    Ok(BeginMigrationResponse { status, config: loaded.config.to_string().into_bytes().into(), ..begun })
+    Ok(BeginMigrationResponse { status, config: guest.config.to_string().into_bytes().into(), ..begun })
 }
 
 /// An import fills its volume without a config lock. Once the guest has moved, it can neither commit nor delete that volume.
@@ -97,21 +97,21 @@ pub(crate) async fn check_not_importing(guests: &Guests, vmid: Vmid) -> Result<(
 
 /// Removes the migration lock. Does nothing if the guest has none.
 pub(crate) async fn end_migration(guests: &Arc<Guests>, vmid: Vmid, id: &str) -> Result<(), Error> {
-    let _guest_lock = guests.lock_guest(vmid).await;
+    let guest_lock = guests.lock_guest(vmid).await;
     // A mount and a migration exclude each other, and the configuration of a mounted container cannot be loaded for a change.
     if host_mount::is_mounted(&guests.storages.node, vmid) {
         return Ok(());
     }
-    let mut loaded = guests.load_latest_config(vmid).await?;
-    if loaded.kind == GuestKind::Container {
-        return finish_container_migration(guests, vmid, id, loaded).await;
+    let mut guest = admit_holding(guests, vmid, &guest_lock, Intent::Configure, Caller::Recovery).await?;
+    if guest.kind == GuestKind::Container {
+        return finish_container_migration(&mut guest, id).await;
     }
-    if loaded.config.get(ID).is_none() && loaded.config.lock() != Some("migrate") {
+    if guest.config.get(ID).is_none() && guest.config.lock() != Some("migrate") {
         sync::migration_ended(guests, vmid).await;
         return Ok(());
     }
-    check_config(vmid, &loaded.config, id)?;
-    super::remove_lock(guests, vmid, &mut loaded).await?;
+    check_config(vmid, &guest.config, id)?;
+    super::remove_lock(&mut guest).await?;
     sync::migration_ended(guests, vmid).await;
     Ok(())
 }
@@ -145,21 +145,14 @@ pub(crate) async fn commit(
     } else if record(guests, vmid, id).await?.is_some_and(|(record, _)| record.online) {
         flush::after_exit(guests, vmid).await?;
     }
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = guests.load_latest_config(vmid).await?;
-    check_config(vmid, &loaded.config, id)?;
-    let (shared, mut replicas) = (guests.shared(), Transaction::default());
-    if loaded.kind == GuestKind::Vm {
-        replicated::commit(&shared, vmid, (id, target), (&loaded.config, volumes), &mut replicas).await?;
+    let mut guest = admit(guests, vmid, Intent::Configure, Caller::Recovery).await?;
+    check_config(vmid, &guest.config, id)?;
+    let (shared, mut transaction) = (guests.shared(), Transaction::default());
+    if guest.kind == GuestKind::Vm {
+        replicated::commit(&shared, vmid, (id, target), (&guest.config, volumes), &mut transaction).await?;
     }
-    scheduled::commit_migration(&shared, vmid, id, target, &mut replicas).await?;
-    map_volumes(&mut loaded.config, volumes)?;
-    guests.store.ensure_dir(&paths::guest_directory(target, loaded.kind)).await?;
-    let (from, to) = (guests.config_path(loaded.kind, vmid), paths::guest_config(target, loaded.kind, vmid));
-    let mut transaction = Transaction::default();
-    transaction.put(&from, loaded.config.to_string(), Some(loaded.version));
-    transaction.rename(from, to);
-    transaction.append(replicas);
+    scheduled::commit_migration(&shared, vmid, id, target, &mut transaction).await?;
+    map_volumes(&mut guest.config, volumes)?;
     let path = lease::path(vmid);
     if let Some(file) = guests.store.get(&path).await? {
         match Lease::parse(&file.content) {
@@ -179,9 +172,7 @@ pub(crate) async fn commit(
         }
     }
     mark_record_committed(guests, vmid, id, &mut transaction).await?;
-    let response = guests.store.transact(transaction).await.map_err(|error| conflict_error(vmid, error))?;
-    guests.notify_changed(vmid);
-    Ok(response.version)
+    guest.move_to(target, transaction).await.map_err(|error| conflict_error(vmid, error))
 }
 
 /// Adds a write that marks the migration record as committed. It distinguishes a commit from a configuration moved by

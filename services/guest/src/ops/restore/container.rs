@@ -34,8 +34,8 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::{DEFAULT_STORAGE, Restorer, Unpacked, identity, replaced_volumes};
 use crate::{
+    admit::Reservation,
     checks::{bridges, privileges},
-    engine::Reservation,
     error::{Error, VolumeError},
     ops::{
         backup::{

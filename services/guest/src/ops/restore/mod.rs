@@ -32,8 +32,8 @@ use quorate_proto::guest::v1::{RestoreContainerRequest, RestoreRequest};
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
+    admit::Reservation,
     checks::{access::Access, earlier_guests},
-    engine::Reservation,
     error::{Error, VolumeError},
     ops::{
         backup::{

@@ -24,8 +24,8 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::{DEFAULT_STORAGE, Restorer, Unpacked, identity, replaced_volumes, vma_reader::VmaReader};
 use crate::{
+    admit::Reservation,
     checks::{access::Access, bridges, privileges},
-    engine::Reservation,
     error::{Error, HostError},
     ops::{
         backup::{

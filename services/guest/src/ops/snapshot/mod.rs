@@ -1,4 +1,4 @@
-//! Taking, deleting and rolling back to the snapshots of a guest. Each runs in [`engine::run_locked`].
+//! Taking, deleting and rolling back to the snapshots of a guest. Each holds the guest lock until the engine has settled it.
 //!
 //! | path | holds |
 //! |---|---|
@@ -26,20 +26,19 @@ use quorate_types::{GuestKind, Vmid};
 
 use self::sections::{check_name, find_snapshot};
 use crate::{
+    admit::{Admitted, Caller, Intent, admit},
     checks::access::Access,
-    engine::{self, Operation},
+    engine::Operation,
     error::Error,
     ops::{
         backup::stop_mode::record_restart,
-        disk::check_not_template,
         kind_of,
         power::{
             start::{self, StartOptions},
             through_ha,
         },
     },
-    registry::{Guests, LoadedConfig, config::check_lock},
-    replication::sync::ops::guard,
+    registry::Guests,
 };
 
 /// A validated rollback that has not changed the guest yet.
@@ -63,47 +62,42 @@ pub(crate) async fn create(
     vmid: Vmid,
     request: api::CreateSnapshotRequest,
 ) -> Result<api::CreateSnapshotResponse, Error> {
-    let operation = &guests.volumes.journal.begin(vmid);
-    engine::run_locked(guests, operation, create_holding_lock(guests, operation, &request)).await?;
-    Ok(api::CreateSnapshotResponse {})
-}
-
-async fn create_holding_lock(
-    guests: &Guests,
-    operation: &Operation,
-    request: &api::CreateSnapshotRequest,
-) -> Result<(), Error> {
-    let (vmid, kind, name) = (operation.vmid(), kind_of(request.r#type()), request.name.as_str());
+    let kind = kind_of(request.r#type());
     if kind == GuestKind::Container && request.with_memory {
         let reason = "the memory of a container cannot be saved".to_owned();
         return Err(Error::InvalidField { field: "with_memory", reason });
     }
-    check_name(name)?;
+    check_name(&request.name)?;
     text_limits::check("description", &request.description, None)?;
-    let mut loaded = engine::load(guests, vmid, kind).await?;
-    check_lock(vmid, &loaded.config, false)?;
-    if loaded.config.snapshot(name).is_some() {
+    let mut guest = admit(guests, (vmid, kind), Intent::WriteDisks, Caller::USER).await?;
+    let operation = &guests.volumes.journal.begin(vmid);
+    let taken = Box::pin(take(&mut guest, operation, &request)).await;
+    guest.settle(operation).await;
+    taken.map(|()| api::CreateSnapshotResponse {})
+}
+
+async fn take(
+    guest: &mut Admitted<'_>,
+    operation: &Operation,
+    request: &api::CreateSnapshotRequest,
+) -> Result<(), Error> {
+    let (vmid, kind, name) = (guest.vmid(), guest.kind, request.name.as_str());
+    if guest.config.snapshot(name).is_some() {
         return Err(Error::SnapshotExists { vmid: vmid.get(), name: name.to_owned() });
     }
-    check_not_template(vmid, &loaded.config)?;
-    crate::replication::scheduled::before_start(guests, vmid).await?;
     let mut snapshot = match kind {
-        GuestKind::Vm => loaded.config.without_sections(),
-        GuestKind::Container => container::section(&loaded.config),
+        GuestKind::Vm => guest.config.without_sections(),
+        GuestKind::Container => container::section(&guest.config),
     };
     snapshot.set("description", &request.description);
     snapshot.set("snaptime", &now().to_string());
     match kind {
-        GuestKind::Vm => {
-            vm::take(guests, operation, &mut loaded, (name, &mut snapshot), request.with_memory).await?;
-        }
-        GuestKind::Container => {
-            container::take(guests, operation, &mut loaded, (name, &mut snapshot)).await?
-        }
+        GuestKind::Vm => vm::take(guest, operation, (name, &mut snapshot), request.with_memory).await?,
+        GuestKind::Container => container::take(guest, operation, (name, &mut snapshot)).await?,
     }
-    loaded.config.set_snapshot(name, &snapshot);
-    loaded.config.set("parent", name);
-    engine::commit(guests, operation, &loaded, &loaded.config, &[]).await
+    guest.config.set_snapshot(name, &snapshot);
+    guest.config.set("parent", name);
+    guest.commit(operation, &[]).await
 }
 
 /// Deletes a snapshot.
@@ -115,39 +109,39 @@ pub(crate) async fn delete(
 ) -> Result<api::DeleteSnapshotResponse, Error> {
     // It may take over from an interrupted operation.
     guests.orphans.wait_briefly(vmid).await?;
+    let mut guest = admit(guests, (vmid, kind_of(request.r#type())), Intent::Configure, Caller::USER).await?;
     let operation = &guests.volumes.journal.begin(vmid);
-    let ((), report) =
-        engine::run_locked(guests, operation, commit_deletion(guests, operation, &request, access)).await?;
+    let committed = Box::pin(commit_deletion(&mut guest, operation, &request, access)).await;
+    let report = guest.settle(operation).await;
+    committed?;
     report.error.map_or(Ok(api::DeleteSnapshotResponse {}), Err)
 }
 
 /// Commits the deletion of a snapshot and of the volumes that only it needs, which the engine then performs.
 async fn commit_deletion(
-    guests: &Guests,
+    guest: &mut Admitted<'_>,
     operation: &Operation,
     request: &api::DeleteSnapshotRequest,
     access: Access,
 ) -> Result<(), Error> {
-    let (vmid, name, force) = (operation.vmid(), request.name.as_str(), request.force);
-    let mut loaded = engine::load(guests, vmid, kind_of(request.r#type())).await?;
-    check_lock(vmid, &loaded.config, false)?;
+    let (guests, vmid, name, force) = (guest.guests(), guest.vmid(), request.name.as_str(), request.force);
     // Only for root, as it may be a snapshot that the host's admin has taken.
     if force
         && access == Access::Full
-        && loaded.config.snapshot(name).is_none()
-        && native::delete_unlisted(guests, vmid, &loaded.config, name).await?
+        && guest.config.snapshot(name).is_none()
+        && native::delete_unlisted(guests, vmid, &guest.config, name).await?
     {
         return Ok(());
     }
-    let mut snapshot = find_snapshot(vmid, &loaded.config, name)?;
-    let mut copies = match loaded.kind {
-        GuestKind::Vm => vm::plan_deletion(guests, vmid, &loaded.config, (name, &snapshot), force).await?,
+    let mut snapshot = find_snapshot(vmid, &guest.config, name)?;
+    let mut copies = match guest.kind {
+        GuestKind::Vm => vm::plan_deletion(guests, vmid, &guest.config, (name, &snapshot), force).await?,
         GuestKind::Container => container::plan_deletion(guests, vmid, &snapshot, force).await?,
     };
     if !force {
         native::delete_native_snapshots(guests, vmid, name, &snapshot, true).await?;
     }
-    let mut rest = loaded.config.clone();
+    let mut rest = guest.config.clone();
     rest.remove_snapshot(name);
     let needed = references::all(&rest);
     copies.retain(|copy| copy.owner() == Some(vmid) && needed.iter().all(|one| one.volume() != Some(copy)));
@@ -155,7 +149,7 @@ async fn commit_deletion(
     snapshot.remove("snaptime");
     let (owned, next) =
         (Snapshot { name: name.to_owned(), force }, operation.record().committed(&rest, &copies));
-    engine::mark_snapshot(guests, operation, &mut loaded, (owned, snapshot, "delete"), next).await
+    guest.mark_snapshot(operation, (owned, snapshot, "delete"), next).await
 }
 
 /// Rolls a guest back to a snapshot.
@@ -166,79 +160,83 @@ pub(crate) async fn roll_back(
 ) -> Result<api::RollbackSnapshotResponse, Error> {
     // It may take over from an interrupted rollback.
     guests.orphans.wait_briefly(vmid).await?;
-    let (operation, kind) = (&guests.volumes.journal.begin(vmid), kind_of(request.r#type()));
-    let work = roll_back_holding_lock(guests, operation, kind, &request.name, request.start);
-    engine::run_locked(guests, operation, work).await?;
+    let mut guest = admit(guests, (vmid, kind_of(request.r#type())), Intent::RollBack, Caller::USER).await?;
+    let operation = &guests.volumes.journal.begin(vmid);
+    let reverted = Box::pin(revert(&mut guest, operation, &request.name, request.start)).await;
+    guest.settle(operation).await;
+    reverted?;
     Ok(api::RollbackSnapshotResponse { status: Some(guests.status(vmid).await?) })
 }
 
-/// Like [`roll_back`], for a caller that holds the guest lock. It also completes an interrupted rollback.
-pub(crate) async fn roll_back_holding_lock(
-    guests: &Arc<Guests>,
+/// Rolls back a guest that was admitted for [`Intent::RollBack`]. It also completes an interrupted rollback.
+pub(crate) async fn revert(
+    guest: &mut Admitted<'_>,
     operation: &Operation,
-    kind: GuestKind,
     name: &str,
     start: bool,
 ) -> Result<(), Error> {
-    let vmid = operation.vmid();
-    let mut loaded = engine::load(guests, vmid, kind).await?;
-    check_lock(vmid, &loaded.config, loaded.config.lock() == Some(ROLLBACK_LOCK))?;
-    let snapshot = find_snapshot(vmid, &loaded.config, name)?;
-    check_not_template(vmid, &loaded.config)?;
+    let (guests, vmid, kind) = (&guest.guests().shared(), guest.vmid(), guest.kind);
+    let snapshot = find_snapshot(vmid, &guest.config, name)?;
     native::check_complete(name, &snapshot)?;
     crate::replication::scheduled::check_snapshot(guests, vmid, name, &snapshot).await?;
     let has_memory = kind == GuestKind::Vm && vm::has_memory(&snapshot);
     let (named, starts) = ((name, &snapshot), start || has_memory);
     let for_ha = starts && through_ha::check_start_after_rollback(guests, vmid).await?;
-    let options = StartOptions { for_ha, is_restart: guests.is_running(vmid), ..StartOptions::default() };
-    let Rollback { mut next, reverted, replaced } = match kind {
-        GuestKind::Vm => vm::plan_rollback(guests, vmid, &loaded.config, named, starts).await?,
+    let caller = Caller::of(for_ha, false);
+    let options = StartOptions { caller, is_restart: guests.is_running(vmid), ..StartOptions::default() };
+    let Rollback { next, reverted, replaced } = match kind {
+        GuestKind::Vm => vm::plan_rollback(guests, vmid, &guest.config, named, starts).await?,
         GuestKind::Container => {
-            container::plan_rollback(guests, operation, &loaded.config, named, starts).await?
+            container::plan_rollback(guests, operation, &guest.config, named, starts).await?
         }
     };
     // A container that only switches to new volumes can still be left as it was.
     if !matches!(&reverted, Reverted::Container(volumes) if volumes.is_empty()) {
-        lock_for_rollback(guests, operation, &mut loaded, name, start).await?;
+        lock_for_rollback(guest, operation, name, start).await?;
     }
     match &reverted {
-        Reverted::Vm(disks) => vm::revert(guests, vmid, named, disks).await?,
+        Reverted::Vm(disks) => vm::revert(guest, named, disks).await?,
         Reverted::Container(volumes) => {
-            guard::before_write(guests, vmid, volumes).await?;
+            guest.allow_overwrite(volumes).await?;
             container::revert(guests, operation, name, volumes).await?;
         }
     }
+    let former = std::mem::replace(&mut guest.config, next);
     if has_memory {
-        next.set("lock", ROLLBACK_LOCK);
-        engine::commit(guests, operation, &loaded, &next, &replaced).await?;
+        guest.config.set("lock", ROLLBACK_LOCK);
+        guest.commit(operation, &replaced).await?;
     } else {
         // HA starts its guests itself if the operation does not.
-        engine::commit_before_start(guests, operation, &loaded, &next, &replaced, start && !for_ha).await?;
+        guest.commit_before_start(operation, &replaced, start && !for_ha).await?;
     }
     match kind {
         GuestKind::Vm => vm::log_lost_memory(guests, vmid, named).await,
-        GuestKind::Container => container::log_detached(guests, vmid, name, &loaded.config, &next).await,
+        GuestKind::Container => container::log_detached(guests, vmid, name, &former, &guest.config).await,
     }
     match reverted {
-        Reverted::Vm(disks) if has_memory => vm::resume(guests, operation, named, disks, options).await,
-        _ if start => record_restart(guests, vmid, start::start_holding_lock(guests, vmid, options).await),
+        Reverted::Vm(disks) if has_memory => vm::resume(guest, operation, named, disks, options).await,
+        _ if start => record_restart(
+            guests,
+            vmid,
+            start::start_holding_lock(guests, vmid, guest.guest_lock(), options).await,
+        ),
         _ => Ok(()),
     }
 }
 
 /// Keeps a guest from starting until the configuration of a snapshot replaces its own. From here on, the rollback is completed.
 async fn lock_for_rollback(
-    guests: &Guests,
+    guest: &mut Admitted<'_>,
     operation: &Operation,
-    loaded: &mut LoadedConfig,
     name: &str,
     start: bool,
 ) -> Result<(), Error> {
     match start {
-        true => guests.tasks.request_restart(operation.vmid())?,
-        false => guests.tasks.forget_restart(operation.vmid()),
+        true => guest.guests().tasks.request_restart(operation.vmid())?,
+        false => guest.guests().tasks.forget_restart(operation.vmid()),
     }
-    engine::lock(guests, operation, loaded, ROLLBACK_LOCK, |record| record.rollback = Some(name.to_owned()))
+    guest
+        .lock(operation, ROLLBACK_LOCK, |record| record.rollback = Some(name.to_owned()))
         .await
         .inspect_err(|_| operation.withdraw_rollback())
 }

@@ -19,9 +19,10 @@ use quorate_types::Vmid;
 
 use super::{sections::check_name, vm::memory};
 use crate::{
-    engine::{self, Operation},
+    admit::Admitted,
+    engine::Operation,
     error::{Error, VolumeError},
-    registry::{Guests, LoadedConfig},
+    registry::Guests,
 };
 
 /// Rejects a snapshot whose creation or deletion was interrupted.
@@ -78,15 +79,14 @@ pub(crate) async fn check_native_rollback(
 
 /// Stores a snapshot as incomplete. `volumes` are about to get native ones.
 pub(crate) async fn prepare_snapshot(
-    guests: &Guests,
+    guest: &mut Admitted<'_>,
     operation: &Operation,
-    loaded: &mut LoadedConfig,
     (name, snapshot): (&str, &VmConfig),
     volumes: &[VolumeId],
 ) -> Result<(), Error> {
     for volume in volumes {
         // It is not ours to delete after a failure.
-        if has_native_snapshot(guests, volume, name).await? {
+        if has_native_snapshot(guest.guests(), volume, name).await? {
             let reason = format!(
                 "its storage already has a snapshot '{name}' of it; choose another name, or delete it as root with 'delsnapshot --force'"
             );
@@ -96,7 +96,7 @@ pub(crate) async fn prepare_snapshot(
     let mut next = operation.record();
     next.reserve(memory::volume_of(snapshot).as_slice());
     let owned = Snapshot { name: name.to_owned(), force: false };
-    engine::mark_snapshot(guests, operation, loaded, (owned, snapshot.clone(), "prepare"), next).await
+    guest.mark_snapshot(operation, (owned, snapshot.clone(), "prepare"), next).await
 }
 
 /// Deletes a snapshot from its volumes that have a native one, attached or not. A dry run only reaches their storages.

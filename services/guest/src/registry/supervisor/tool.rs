@@ -208,7 +208,8 @@ mod tests {
         configd.put("nodes/hp1/qemu-server/100.conf", format!("scsi0: {}\ntemplate: 1\n", volume.volume_id));
         guests.orphans.0.lock().push((vec![vmid], exited.clone()));
 
-        let mut destroy = Box::pin(create::destroy::destroy(&guests, vmid, false, false, false));
+        let mut destroy =
+            Box::pin(create::destroy::destroy(&guests, vmid, false, crate::admit::Caller::USER, false));
         assert!(timeout(POLL_INTERVAL * 3, &mut destroy).await.is_err());
         let base = Path::new(&volume.path).with_file_name("base-100-disk-0.raw");
         fs::rename(&volume.path, &base).unwrap();
@@ -232,9 +233,13 @@ mod tests {
             let keys = ["unused0".to_owned()];
             let mut deletion = Box::pin(async {
                 if is_destroyed {
-                    create::destroy::destroy(&guests, vmid, false, true, false).await.map(drop)
+                    create::destroy::destroy(&guests, vmid, false, crate::admit::Caller::user(true), false)
+                        .await
+                        .map(drop)
                 } else {
-                    unlink::delete_unused(&guests, vmid, &keys, "", true).await.map(drop)
+                    unlink::delete_unused(&guests, vmid, &keys, "", crate::admit::Caller::user(true))
+                        .await
+                        .map(drop)
                 }
             });
             assert!(timeout(POLL_INTERVAL * 10, &mut deletion).await.is_err());
@@ -292,7 +297,7 @@ mod tests {
         tokio::spawn(recovery::run(guests.clone(), CancellationToken::new()));
 
         let keys = ["unused0".to_owned()];
-        let deletion = Box::pin(unlink::delete_unused(&guests, vmid, &keys, "", false));
+        let deletion = Box::pin(unlink::delete_unused(&guests, vmid, &keys, "", crate::admit::Caller::USER));
         let result = timeout(DEADLINE, deletion).await.unwrap();
 
         assert!(matches!(result, Err(Error::Volume(VolumeError::ToolRunning(100)))), "{result:?}");

@@ -230,36 +230,3 @@ pub(crate) async fn check_snapshot(
     }
     Ok(())
 }
-
-#[cfg(test)]
-mod tests {
-    use quorate_formats::replication::{self, Mode, scheduled::Record};
-    use quorate_types::GuestKind;
-
-    use super::*;
-    use crate::{
-        engine,
-        testing::{FakeStore, guests},
-    };
-
-    #[tokio::test]
-    async fn a_backup_or_a_clone_does_not_read_a_replica_that_awaits_its_rollback() {
-        const CONFIG: &str = "nodes/hp2/qemu-server/100.conf";
-        let configd = FakeStore::default();
-        let (_root, guests) = guests("hp2", &configd);
-        let (vmid, volume) = (Vmid::try_from(100).unwrap(), "zfs:vm-100-disk-0".to_owned());
-        configd.put(CONFIG, format!("scsi0: {volume}\n"));
-        let replica = Replica { snapshot: "__replicate_100-0_1__".into(), time: 1, volumes: [volume].into() };
-        let path = replication::path(Mode::Scheduled, vmid);
-        configd.put(&path, Record { rollback: Some(replica), ..Record::new("hp2") }.print());
-        let operation = guests.volumes.journal.begin(vmid);
-
-        // The storage is unavailable, so the volume cannot be reverted.
-        let locked = engine::lock_to_read(&guests, &operation, GuestKind::Vm, "backup", None).await;
-        assert!(chain(&locked.unwrap_err()).contains("'zfs'"));
-        assert!(!configd.text(CONFIG).unwrap().contains("lock"));
-
-        configd.put(&path, Record::new("hp2").print());
-        engine::lock_to_read(&guests, &operation, GuestKind::Vm, "backup", None).await.unwrap();
-    }
-}

@@ -1,10 +1,7 @@
 //! Which archives are pruned, and which count as those of an earlier guest.
 
 use super::*;
-use crate::{
-    engine,
-    testing::{self, FakeStore, guests},
-};
+use crate::testing::{self, FakeStore, guests};
 
 /// Every archive is from after the guest's first backup.
 const UNDATED: Since = Since::FirstBackup(Timestamp { year: 2000, ..day(1) });
@@ -183,7 +180,7 @@ async fn a_new_guest_keeps_the_unmarked_archives_on_another_node() {
     let config = VmConfig::parse(b"memory: 16\n").unwrap();
     for is_continued in [true, false] {
         let operation = creator.volumes.journal.begin(vmid);
-        let reservation = engine::Reservation::new(&creator, &operation, kind, true, "").await.unwrap();
+        let reservation = crate::admit::Reservation::new(&creator, &operation, kind, true, "").await.unwrap();
         reservation.continued(is_continued).commit(&config, &[]).await.unwrap();
         assert_eq!(is_own(&guests, &earlier, kind, vmid).await, is_continued);
     }

@@ -12,7 +12,7 @@ use quorate_types::Vmid;
 
 use super::sequence::Cloner;
 use crate::{
-    engine::Reservation,
+    admit::Reservation,
     error::Error,
     ops::{
         configure::container::renew_mac_addresses,

@@ -15,10 +15,11 @@ use quorate_formats::guest::{VmConfig, VolumeId, container::Mount, keys::KeyErro
 use quorate_proto::guest::v1::MoveDiskRequest;
 use quorate_types::{GuestKind, Vmid};
 
-use super::{live_copy, load_for_change};
+use super::live_copy;
 use crate::{
+    admit::{Caller, Intent, Released, admit},
     checks::network_trial,
-    engine::{self, CREATE_LOCK},
+    engine::CREATE_LOCK,
     error::Error,
     ops::{backup::stop_mode::pid_of, kind_of},
     registry::{Guests, LoadedConfig},
@@ -49,32 +50,27 @@ pub(crate) async fn move_disk(
 ) -> Result<VolumeId, Error> {
     let (vmid, kind) = (Vmid::try_from(request.vmid)?, kind_of(request.r#type()));
     super::templates::wait_for_renames(guests, vmid).await?;
-    let guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = load_for_change(guests, vmid, kind, &request.digest, false).await?;
-    crate::replication::scheduled::before_start(guests, vmid).await?;
+    let mut guest = admit(guests, (vmid, kind), Intent::ReadDisks, Caller::USER).await?;
+    guest.check_digest(&request.digest)?;
     let (old, plan) =
-        plan_move(guests, vmid, &loaded, request).await.map_err(Error::about_key(&request.disk))?;
+        plan_move(guests, vmid, &guest, request).await.map_err(Error::about_key(&request.disk))?;
+    let config = guest.config.clone();
     let moved = async {
-        let may_mirror = kind == GuestKind::Vm;
-        let locked = engine::lock(guests, &task.operation, &mut loaded, CREATE_LOCK, |record| {
-            record.mirror = may_mirror
-        })
-        .await;
-        drop(guest_lock);
-        locked?;
+        guest.lock(&task.operation, CREATE_LOCK, |record| record.mirror = kind == GuestKind::Vm).await?;
+        let locked = guest.release();
         let _no_trial = match guests.is_running(vmid) {
             true => Some(network_trial::admit(guests, vmid, network_trial::WAIT).await?),
             false => None,
         };
         let copied = match &plan {
-            Plan::Vm(plan) => vm::copy(guests, task, request, &loaded.config, plan).await?,
+            Plan::Vm(plan) => vm::copy(guests, task, request, &locked.loaded.config, plan).await?,
             Plan::Container(mount) => container::copy(guests, task, request, mount, &old).await?,
         };
-        commit(guests, task, request, &loaded, &old, copied).await
+        commit(guests, task, request, &locked, &old, copied).await
     };
     let volume = task.run(moved).await.map_err(Error::about_key(&request.disk))?;
     if let Some(vm) = guests.vm(vmid) {
-        guestd_qemu::agent::trim_after_copy(vm, &loaded.config);
+        guestd_qemu::agent::trim_after_copy(vm, &config);
     }
     guests.cluster_log(Priority::Info, format!("guest {vmid}: {} was moved to {volume}", request.disk)).await;
     Ok(volume)
@@ -148,30 +144,29 @@ async fn commit(
     guests: &Guests,
     task: &Task,
     request: &MoveDiskRequest,
-    locked: &LoadedConfig,
+    locked: &Released<'_>,
     old: &VolumeId,
     copied: Copied,
 ) -> Result<VolumeId, Error> {
     let (vmid, key) = (task.operation.vmid(), request.disk.as_str());
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = engine::load(guests, vmid, locked.kind).await?;
-    let is_unchanged = loaded.config.get(key) == locked.config.get(key);
+    let mut guest = locked.readmit().await?;
+    let is_unchanged = guest.config.get(key) == locked.loaded.config.get(key);
     let pid = copied.mirror.as_ref().map(|(vm, _)| vm.process.pid());
-    if loaded.config.lock() != Some(CREATE_LOCK) || !is_unchanged || pid_of(guests, vmid) != pid {
+    if guest.config.lock() != Some(CREATE_LOCK) || !is_unchanged || pid_of(guests, vmid) != pid {
         let reason =
-            format!("the {} was changed, started or stopped during the copy; retry", noun(locked.kind));
+            format!("the {} was changed, started or stopped during the copy; retry", noun(guest.kind));
         return Err(KeyError::new(key, reason).into());
     }
-    let former = references::active(&loaded.config);
-    loaded.config.set(key, &copied.line);
+    let former = references::active(&guest.config);
+    guest.config.set(key, &copied.line);
     if !request.delete {
-        references::keep_as_unused(&mut loaded.config, &former);
+        references::keep_as_unused(&mut guest.config, &former);
     }
     if let Some((vm, bytes)) = &copied.mirror {
         mirror::hold(vm, key, *bytes).await?;
     }
     let released = request.delete.then(|| old.clone());
-    engine::commit(guests, &task.operation, &loaded, &loaded.config, released.as_slice()).await?;
+    guest.commit(&task.operation, released.as_slice()).await?;
     if let Some((vm, _)) = &copied.mirror {
         live_copy::settle(guests, vm).await?;
     }

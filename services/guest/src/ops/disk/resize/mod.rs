@@ -10,8 +10,13 @@ use quorate_formats::{
 use quorate_proto::guest::v1::ResizeDiskRequest;
 use quorate_types::{GuestKind, Vmid};
 
-use super::{check_not_template, load_for_change, templates};
-use crate::{error::Error, ops::kind_of, registry::Guests};
+use super::templates;
+use crate::{
+    admit::{Caller, Intent, admit},
+    error::Error,
+    ops::kind_of,
+    registry::Guests,
+};
 
 /// The largest sector size. With `O_DIRECT`, QEMU rejects a raw image that ends within a sector of the host's disk.
 const ALIGNMENT: u64 = 4096;
@@ -26,13 +31,11 @@ enum Line {
 /// retries that.
 pub(crate) async fn resize(guests: &Guests, vmid: Vmid, request: &ResizeDiskRequest) -> Result<u64, Error> {
     let (kind, key) = (kind_of(request.r#type()), request.disk.as_str());
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = load_for_change(guests, vmid, kind, &request.digest, request.skip_lock).await?;
-    check_not_template(vmid, &loaded.config)?;
-    crate::replication::scheduled::before_start(guests, vmid).await?;
+    let mut guest = admit(guests, (vmid, kind), Intent::WriteDisks, Caller::user(request.skip_lock)).await?;
+    guest.check_digest(&request.digest)?;
     let line = match kind {
-        GuestKind::Vm => Line::Drive(vm::find(&loaded.config, key)?),
-        GuestKind::Container => Line::Mount(container::find(vmid, &loaded.config, key)?),
+        GuestKind::Vm => Line::Drive(vm::find(&guest.config, key)?),
+        GuestKind::Container => Line::Mount(container::find(vmid, &guest.config, key)?),
     };
     let volume = match &line {
         Line::Drive(drive) => drive.volume().filter(|_| !drive.is_read_only).cloned(),
@@ -62,9 +65,8 @@ pub(crate) async fn resize(guests: &Guests, vmid: Vmid, request: &ResizeDiskRequ
             (bytes, mount.on(volume, bytes).to_string(), mounted_by)
         }
     };
-    set_resized(&mut loaded.config, key, &resized);
-    let text = loaded.config.to_string();
-    guests.save_config(vmid, &loaded, text).await?;
+    set_resized(&mut guest.config, key, &resized);
+    guest.save().await?;
     if let Line::Mount(mount) = &line {
         container::grow_file_system(guests, vmid, mount, &image.path, mounted_by.as_deref()).await?;
     }

@@ -27,12 +27,13 @@ use super::{
     sections::rolled_back,
 };
 use crate::{
+    admit::Admitted,
     checks::settings,
     engine::{Operation, space},
     error::{Error, VolumeError},
     ha,
     ops::{configure::container::allocate_for, power::start::check_restart},
-    registry::{Guests, LoadedConfig},
+    registry::Guests,
 };
 
 /// How long an interrupted rollback waits for a container that it may have killed, in seconds.
@@ -68,16 +69,15 @@ pub(super) fn section(config: &VmConfig) -> VmConfig {
 
 /// Snapshots or copies the volumes, and names the copies in the section `snapshot`.
 pub(super) async fn take(
-    guests: &Guests,
+    guest: &mut Admitted<'_>,
     operation: &Operation,
-    loaded: &mut LoadedConfig,
     (name, snapshot): (&str, &mut VmConfig),
 ) -> Result<(), Error> {
-    let vmid = operation.vmid();
+    let (guests, vmid) = (guest.guests(), guest.vmid());
     let native = with_native_snapshots(guests, covered(vmid, snapshot)?).await?;
     let volumes: Vec<VolumeId> = native.iter().filter_map(Mount::volume).cloned().collect();
     if !volumes.is_empty() {
-        prepare_snapshot(guests, operation, loaded, (name, &*snapshot), &volumes).await?;
+        prepare_snapshot(guest, operation, (name, &*snapshot), &volumes).await?;
     }
     let has_copies = covered(vmid, snapshot)?.len() > native.len();
     let pause = native::snapshot_mounts(guests, vmid, &native, name, has_copies).await?;

@@ -33,10 +33,11 @@ use super::{
     sections::{find_snapshot, remove_section, rolled_back},
 };
 use crate::{
-    engine::{self, Operation},
+    admit::{Admitted, Caller, Intent, check_config},
+    engine::Operation,
     error::{Error, VmError, VolumeError},
     ops::{
-        disk::{check_not_template, templates},
+        disk::templates,
         power::{
             start::{self, StartOptions},
             vm::{check_rollback, complete_start},
@@ -88,14 +89,13 @@ fn is_always_covered(disk: &Disk) -> bool {
 
 /// Snapshots the disks, and the `memory` of a running VM, and adds what holds them to the section `snapshot`.
 pub(super) async fn take(
-    guests: &Guests,
+    guest: &mut Admitted<'_>,
     operation: &Operation,
-    loaded: &mut LoadedConfig,
     (name, snapshot): (&str, &mut VmConfig),
     memory: bool,
 ) -> Result<(), Error> {
-    let vmid = operation.vmid();
-    let disks = guests.storages.disks(&loaded.config, is_covered, "detach it to take a snapshot").await?;
+    let (guests, vmid) = (guest.guests(), guest.vmid());
+    let disks = guests.storages.disks(&guest.config, is_covered, "detach it to take a snapshot").await?;
     let storages = guests.storages.storage_config().await?;
     let is_native = |disk: &Disk| has_native_snapshots(&storages, &disk.volume);
     check_formats(vmid, disks.iter().filter(|disk| !is_copied(disk) && !is_native(disk)))?;
@@ -126,7 +126,7 @@ pub(super) async fn take(
     Running::default().write(snapshot);
     if let Some(vm) = vm.as_ref().filter(|_| memory) {
         guard::reject(guests, vmid, "a snapshot cannot include its memory").await?;
-        if let Some(key) = guest_core::shared_directory::first_key(&loaded.config) {
+        if let Some(key) = guest_core::shared_directory::first_key(&guest.config) {
             let reason =
                 format!("a rollback would not revert the files of {key}; take the snapshot without memory");
             return Err(Error::InvalidField { field: "with_memory", reason });
@@ -138,14 +138,14 @@ pub(super) async fn take(
                 return Err(Error::SnapshotImpossible { vmid: vmid.get(), disks: Vec::new() });
             }
         };
-        memory::check_space(guests, vm, &loaded.config, &state).await?;
+        memory::check_space(guests, vm, &guest.config, &state).await?;
         snapshot.set("vmstate", &state.to_string());
         vm.running().await?.write(snapshot);
     }
     replicated::prepare(guests, vmid, name, &native).await?;
-    native::prepare_snapshot(guests, operation, loaded, (name, &*snapshot), &native).await?;
+    native::prepare_snapshot(guest, operation, (name, &*snapshot), &native).await?;
     for disk in &unlisted {
-        if delete_from_image(guests, vmid, &loaded.config, (&disk.volume, name), false).await? {
+        if delete_from_image(guests, vmid, &guest.config, (&disk.volume, name), false).await? {
             let message = format!("guest {vmid}: deleted an unlisted snapshot '{name}' from {}", disk.volume);
             guests.cluster_log(Priority::Warning, message).await;
         }
@@ -282,7 +282,7 @@ async fn delete_from_image(
     if count == 0 {
         return Ok(false);
     }
-    check_not_template(vmid, now)?;
+    check_config(vmid, now, Intent::WriteDisks, Caller::Recovery)?;
     templates::check_writable(guests, vmid, volume).await?;
     guests.volumes.users_of(std::slice::from_ref(volume)).await?.check_snapshot(volume, vmid, name)?;
     let vm = guests.vm(vmid);
@@ -409,16 +409,16 @@ pub(super) async fn plan_rollback(
 
 /// Kills the VM if it runs, and reverts its disks.
 pub(super) async fn revert(
-    guests: &Guests,
-    vmid: Vmid,
+    guest: &Admitted<'_>,
     (name, snapshot): (&str, &VmConfig),
     disks: &[Disk],
 ) -> Result<(), Error> {
-    if let Some(vm) = guests.vm(vmid) {
+    let guests = guest.guests();
+    if let Some(vm) = guests.vm(guest.vmid()) {
         vm.terminate().await?;
     }
     let volumes = Vec::from_iter(disks.iter().map(|disk| disk.volume.clone()));
-    let _permit = guard::before_write(guests, vmid, &volumes).await?;
+    guest.allow_overwrite(&volumes).await?;
     for disk in disks {
         match tpm_copy(snapshot).filter(|_| is_copied(disk)) {
             Some(copy) => {
@@ -447,22 +447,24 @@ pub(super) async fn log_lost_memory(guests: &Guests, vmid: Vmid, (name, snapshot
 
 /// Starts a VM from a snapshot's memory, and removes the lock of its rollback.
 pub(super) async fn resume(
-    guests: &Arc<Guests>,
+    guest: &mut Admitted<'_>,
     operation: &Operation,
     (name, snapshot): (&str, &VmConfig),
     disks: Vec<Disk>,
     options: StartOptions,
 ) -> Result<(), Error> {
-    let (vmid, resumed, starts) = (operation.vmid(), Running::read(snapshot), !options.for_ha);
+    let guests = &guest.guests().shared();
+    let (vmid, resumed, starts) = (operation.vmid(), Running::read(snapshot), !options.caller.is_ha());
     // Until the memory is loaded, a restarted guestd kills QEMU and repeats the rollback.
-    let options = StartOptions { paused: true, stays_starting: true, skip_lock: true, resumed, ..options };
+    let caller = options.caller.skipping_lock();
+    let options = StartOptions { paused: true, stays_starting: true, caller, resumed, ..options };
     let resume = async {
-        let restored = match start::start_holding_lock(guests, vmid, options).await {
+        let restored = match start::start_holding_lock(guests, vmid, guest.guest_lock(), options).await {
             Ok(()) => load_memory(guests, vmid, (name, snapshot), disks).await,
             Err(error) => Err(error),
         };
         // The disks are reverted, so the VM may boot from them if its memory cannot be loaded.
-        let vm = unlock_after_rollback(guests, operation, starts).await.and(restored)?;
+        let vm = unlock_after_rollback(guest, operation, starts).await.and(restored)?;
         complete_start(&vm, true).await
     };
     let result = resume.await;
@@ -501,10 +503,14 @@ async fn load_memory(
     Ok(vm)
 }
 
-async fn unlock_after_rollback(guests: &Guests, operation: &Operation, starts: bool) -> Result<(), Error> {
-    let mut loaded = guests.load_latest_vm_config(operation.vmid()).await?;
-    loaded.config.remove("lock");
-    engine::commit_before_start(guests, operation, &loaded, &loaded.config, &[], starts).await
+async fn unlock_after_rollback(
+    guest: &mut Admitted<'_>,
+    operation: &Operation,
+    starts: bool,
+) -> Result<(), Error> {
+    guest.reload().await?;
+    guest.config.remove("lock");
+    guest.commit_before_start(operation, &[], starts).await
 }
 
 /// The number of a volume's snapshots with this name, which qcow2 does not keep unique. QEMU may have it open.

@@ -9,12 +9,13 @@ use quorate_formats::{
 use quorate_types::{GuestKind, Vmid};
 use tonic::Code;
 
-use super::{CREATE_LOCK, Operation, Permissions, writes};
+use super::{Caller, Intent, admit_holding};
 use crate::{
     checks::firewall,
+    engine::{self, CREATE_LOCK, Operation, Permissions},
     error::Error,
     jobs::edit,
-    registry::{Guests, LoadedConfig, config::check_lock, creation},
+    registry::{Guests, LoadedConfig, creation},
     replication::jobs::delete::forget_guest,
 };
 
@@ -46,7 +47,7 @@ impl<'a> Reservation<'a> {
         let vmid = operation.vmid();
         let exists = |node| Error::GuestExists { vmid: vmid.get(), node };
         guests.check_pool(pool).await?;
-        let _guest_lock = guests.lock_guest(vmid).await;
+        let guest_lock = guests.lock_guest(vmid).await;
         let mut placeholder = match guests.placement(vmid).await? {
             None => {
                 guests.store.ensure_dir(&paths::guest_directory(&guests.node, kind)).await?;
@@ -54,20 +55,12 @@ impl<'a> Reservation<'a> {
             }
             Some(placement) if !force || placement.node != guests.node => return Err(exists(placement.node)),
             Some(_) => {
-                let loaded = writes::load(guests, vmid, kind).await?;
-                if guests.is_running(vmid) {
-                    return Err(Error::Running(vmid.get()));
-                }
-                check_lock(vmid, &loaded.config, false)?;
-                if loaded.config.flag("protection") {
-                    return Err(Error::Protected(vmid.get()));
-                }
-                loaded
+                admit_holding(guests, (vmid, kind), &guest_lock, Intent::Destroy, Caller::USER).await?.loaded
             }
         };
         let old = (placeholder.version != 0).then(|| placeholder.config.clone());
         // configd rejects a VMID that any node uses, so the first writer wins.
-        match writes::lock(guests, operation, &mut placeholder, CREATE_LOCK, |_| ()).await {
+        match engine::lock(guests, operation, &mut placeholder, CREATE_LOCK, |_| ()).await {
             Ok(()) => {
                 Ok(Self { guests, operation, vmid, old, placeholder, pool, rules: None, is_continued: false })
             }
@@ -124,6 +117,6 @@ impl<'a> Reservation<'a> {
         }
         let next = operation.record().committed(config, replaced);
         let permissions = Permissions::Join(self.pool);
-        writes::write(guests, operation, next, (placeholder, config), others, permissions).await
+        engine::write(guests, operation, next, (placeholder, config), others, permissions).await
     }
 }

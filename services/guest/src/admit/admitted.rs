@@ -1,0 +1,266 @@
+//! An admitted operation's hold on its guest, and every write of a guest's configuration that an operation can make.
+
+use std::ops::{Deref, DerefMut};
+
+use engine_core::{PartialFile, Record, Snapshot};
+use quorate_client::Transaction;
+use quorate_formats::{
+    guest::{VmConfig, VolumeId},
+    paths,
+};
+use quorate_types::{GuestKind, Vmid};
+use tokio::sync::OwnedMutexGuard;
+
+use super::{Caller, Intent, Request, admit};
+use crate::{
+    engine::{self, GuestLock, Operation, Permissions, Report},
+    error::Error,
+    ha::HaState,
+    registry::{Guests, LoadedConfig},
+    replication::sync::ops::guard,
+};
+
+/// The guest lock of an [`Admitted`].
+pub(super) enum HeldLock<'a> {
+    Own(OwnedMutexGuard<()>),
+    Lent(&'a OwnedMutexGuard<()>),
+}
+
+/// A guest on which an operation may work. It holds the guest lock, and dereferences to the guest's configuration.
+///
+/// Change `config`, and then store it with one of the methods. Each fails with [`Error::DigestMismatch`] if the file has changed
+/// since it was read, so call [`Self::reload`] between two writes.
+pub(crate) struct Admitted<'a> {
+    pub(super) request: Request<'a>,
+    pub(super) loaded: LoadedConfig,
+    pub(super) lock: HeldLock<'a>,
+}
+
+/// An operation that has given up the guest lock for a long step, so that a stop need not wait for it.
+#[must_use]
+pub(crate) struct Released<'a> {
+    guests: &'a Guests,
+    vmid: Vmid,
+    /// The configuration at the time of the release.
+    pub(crate) loaded: LoadedConfig,
+}
+
+impl<'a> Released<'a> {
+    /// Takes the guest lock again, and reads the latest configuration. The config lock is no obstacle, as it is the operation's
+    /// own. If the operator has removed that lock meanwhile, the operation's commit fails.
+    pub(crate) async fn readmit(&self) -> Result<Admitted<'a>, Error> {
+        admit(self.guests, (self.vmid, self.loaded.kind), Intent::Configure, Caller::Recovery).await
+    }
+}
+
+impl Deref for Admitted<'_> {
+    type Target = LoadedConfig;
+
+    fn deref(&self) -> &LoadedConfig {
+        &self.loaded
+    }
+}
+
+impl DerefMut for Admitted<'_> {
+    fn deref_mut(&mut self) -> &mut LoadedConfig {
+        &mut self.loaded
+    }
+}
+
+impl<'a> Admitted<'a> {
+    pub(crate) fn guests(&self) -> &'a Guests {
+        self.request.guests
+    }
+
+    pub(crate) fn vmid(&self) -> Vmid {
+        self.request.vmid
+    }
+
+    /// The guest lock, for [`admit_holding`](super::admit_holding).
+    pub(crate) fn guest_lock(&self) -> &OwnedMutexGuard<()> {
+        match &self.lock {
+            HeldLock::Own(lock) => lock,
+            HeldLock::Lent(lock) => lock,
+        }
+    }
+
+    /// The guest's HA state. If the admission has read it, this is the state on which it was based.
+    pub(crate) async fn ha(&mut self) -> Result<HaState, Error> {
+        self.request.ha().await
+    }
+
+    /// Admits a further intent, for an operation that learns from the configuration what it has to do.
+    pub(crate) async fn widen(&mut self, intent: Intent, caller: Caller) -> Result<(), Error> {
+        (self.request.intent, self.request.caller) = (intent, caller);
+        self.request.examine_node().await?;
+        self.request.examine_guest(&self.loaded).await
+    }
+
+    /// Reads the latest configuration.
+    pub(crate) async fn reload(&mut self) -> Result<(), Error> {
+        self.loaded = self.guests().load_latest_config(self.vmid()).await?;
+        Ok(())
+    }
+
+    /// Gives up the guest lock. Set a config [lock](Self::lock) first, which keeps other operations away meanwhile.
+    pub(crate) fn release(self) -> Released<'a> {
+        Released { guests: self.guests(), vmid: self.vmid(), loaded: self.loaded }
+    }
+
+    /// Has the engine undo or complete an operation without giving up the guest lock in between. If that lock is only lent, this
+    /// is left to its holder.
+    pub(crate) async fn settle(self, operation: &Operation) -> Report {
+        let guests = self.guests().shared();
+        match self.lock {
+            HeldLock::Own(lock) => engine::settle(&guests, operation, GuestLock::Held(lock)).await,
+            HeldLock::Lent(_) => Report::default(),
+        }
+    }
+
+    /// Withdraws the replicas of volumes that are about to be overwritten or renamed.
+    pub(crate) async fn allow_overwrite(&self, volumes: &[VolumeId]) -> Result<(), Error> {
+        guard::before_write(self.guests(), self.vmid(), volumes).await.map(drop)
+    }
+
+    /// Stores a change that needs no record of the engine.
+    pub(crate) async fn save(&self) -> Result<(), Error> {
+        if self.is_unchanged() { Ok(()) } else { self.save_with(Transaction::default()).await }
+    }
+
+    /// Like [`Self::save`], in one transaction with `others`, whose conflicts are a [`Error::DigestMismatch`] too. Of an
+    /// unchanged configuration, only the version is checked, so that a file that was edited by hand keeps its form.
+    pub(crate) async fn save_with(&self, others: Transaction) -> Result<(), Error> {
+        let (guests, vmid) = (self.guests(), self.vmid());
+        if self.is_unchanged() {
+            let mut transaction = Transaction::default();
+            transaction.check(self.path(), self.version);
+            transaction.append(others);
+            return match guests.store.transact(transaction).await {
+                Err(error) if error.is_conflict() => Err(Error::DigestMismatch(vmid.get())),
+                result => Ok(result.map(drop)?),
+            };
+        }
+        let operation = guests.volumes.journal.begin(vmid);
+        self.write(&operation, operation.record(), others).await
+    }
+
+    /// Sets a config lock that belongs to `operation`, and reloads. `also` adds to the operation's record.
+    pub(crate) async fn lock(
+        &mut self,
+        operation: &Operation,
+        name: &str,
+        also: impl FnOnce(&mut Record),
+    ) -> Result<(), Error> {
+        engine::lock(self.guests(), operation, &mut self.loaded, name, also).await
+    }
+
+    /// Removes the config lock for the operator. The operation that has set it thereby loses it.
+    pub(crate) async fn unlock(&mut self) -> Result<Option<String>, Error> {
+        let lock = self.config.remove("lock");
+        self.config.remove(guest_core::admission::MIGRATION_ID);
+        engine::unlock(self.guests(), self.vmid(), &self.loaded).await.map(|()| lock)
+    }
+
+    /// Lists a snapshot as incomplete, and reloads. Unless a commit completes its section, the engine deletes the snapshot.
+    pub(crate) async fn mark_snapshot(
+        &mut self,
+        operation: &Operation,
+        snapshot: (Snapshot, VmConfig, &str),
+        next: Record,
+    ) -> Result<(), Error> {
+        engine::mark_snapshot(self.guests(), operation, &mut self.loaded, snapshot, next).await
+    }
+
+    /// The commit point of an operation. The engine then deletes the volumes in `released`.
+    pub(crate) async fn commit(&self, operation: &Operation, released: &[VolumeId]) -> Result<(), Error> {
+        self.write(operation, operation.record().committed(&self.config, released), Transaction::default())
+            .await
+    }
+
+    /// Like [`Self::commit`], for an operation that has stopped its guest. With `starts`, the engine starts the guest unless the
+    /// caller records the result of its own start.
+    pub(crate) async fn commit_before_start(
+        &self,
+        operation: &Operation,
+        released: &[VolumeId],
+        starts: bool,
+    ) -> Result<(), Error> {
+        let tasks = &self.guests().tasks;
+        if starts {
+            tasks.request_restart(self.vmid())?;
+        }
+        let next = operation.record().committed_before_start(&self.config, released, starts);
+        self.write(operation, next, Transaction::default()).await?;
+        if !starts {
+            tasks.forget_restart(self.vmid());
+        }
+        Ok(())
+    }
+
+    /// Gives the guest to another node, in one transaction with `others`. Returns the store's new version.
+    pub(crate) async fn move_to(
+        &self,
+        node: &str,
+        others: Transaction,
+    ) -> Result<u64, quorate_client::Error> {
+        let (guests, mut transaction) = (self.guests(), Transaction::default());
+        guests.store.ensure_dir(&paths::guest_directory(node, self.kind)).await?;
+        transaction.put(self.path(), self.config.to_string(), Some(self.version));
+        transaction.rename(self.path(), paths::guest_config(node, self.kind, self.vmid()));
+        transaction.append(others);
+        let version = guests.store.transact(transaction).await?.version;
+        guests.notify_changed(self.vmid());
+        Ok(version)
+    }
+
+    /// Deletes the guest with its permissions, in one transaction with `others`. The engine then deletes `volumes`.
+    pub(crate) async fn delete(
+        &self,
+        operation: &Operation,
+        volumes: &[VolumeId],
+        others: Transaction,
+    ) -> Result<(), Error> {
+        let mut transaction = Transaction::default();
+        transaction.delete(self.path(), Some(self.version));
+        transaction.append(others);
+        let next = operation.record().committed(&VmConfig::default(), volumes);
+        engine::transact(self.guests(), operation, next, transaction, Permissions::Drop).await
+    }
+
+    /// Rejects a configuration that differs from the one that the caller has seen. An empty digest matches any.
+    pub(crate) fn check_digest(&self, expected: &str) -> Result<(), Error> {
+        super::check_digest(self.vmid(), self, expected)
+    }
+
+    /// The digest of the configuration that was just written.
+    pub(crate) async fn written_digest(&self) -> String {
+        self.guests().written_digest(&self.path(), &self.config.to_string()).await
+    }
+
+    fn path(&self) -> String {
+        self.guests().config_path(self.kind, self.vmid())
+    }
+
+    fn is_unchanged(&self) -> bool {
+        VmConfig::parse(&self.text).is_ok_and(|stored| stored == self.config)
+    }
+
+    async fn write(&self, operation: &Operation, next: Record, others: Transaction) -> Result<(), Error> {
+        engine::write(self.guests(), operation, next, (self, &self.config), others, Permissions::Keep).await
+    }
+}
+
+/// Sets the config lock `name` on a guest whose disks are read, into `file` if there is one, and gives up the guest lock.
+/// Returns the configuration without the config lock.
+pub(crate) async fn lock_to_read(
+    guests: &Guests,
+    operation: &Operation,
+    kind: GuestKind,
+    name: &str,
+    file: Option<PartialFile>,
+) -> Result<VmConfig, Error> {
+    let mut guest = admit(guests, (operation.vmid(), kind), Intent::ReadDisks, Caller::USER).await?;
+    let config = guest.config.clone();
+    guest.lock(operation, name, |record| record.file = file).await?;
+    Ok(config)
+}

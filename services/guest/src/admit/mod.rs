@@ -1,0 +1,230 @@
+//! The one way into a guest: finds its conditions, applies the [admission table](guest_core::admission), and returns the
+//! [`Admitted`] through which an operation writes.
+//!
+//! A condition is looked for only if the table does not admit the operation under it anyway.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `admitted.rs` | what an admitted operation may write |
+//! | `reservation.rs` | the VMID of a guest that is created or overwritten |
+
+mod admitted;
+mod reservation;
+#[cfg(test)]
+mod tests;
+
+use guest_core::admission::{Condition, Verdict, verdict};
+use guestd_container::host_mount;
+use quorate_daemon::network_interlock::Announcement;
+use quorate_types::{GuestKind, Vmid};
+use tokio::sync::OwnedMutexGuard;
+
+pub(crate) use guest_core::admission::{Caller, Intent, check_config};
+
+use self::admitted::HeldLock;
+pub(crate) use self::{
+    admitted::{Admitted, Released, lock_to_read},
+    reservation::Reservation,
+};
+use crate::{
+    checks::network_trial,
+    error::Error,
+    ha::{self, HaState, fence},
+    registry::{Guests, LoadedConfig},
+    replication::{scheduled, sync::ops::guard},
+};
+
+/// The guest of an operation: a VMID, or a VMID with the kind that the guest must have.
+#[derive(Clone, Copy)]
+pub(crate) struct Target(Vmid, Option<GuestKind>);
+
+impl From<Vmid> for Target {
+    fn from(vmid: Vmid) -> Self {
+        Self(vmid, None)
+    }
+}
+
+impl From<(Vmid, GuestKind)> for Target {
+    fn from((vmid, kind): (Vmid, GuestKind)) -> Self {
+        Self(vmid, Some(kind))
+    }
+}
+
+/// Takes the guest lock, and admits an operation or rejects it.
+pub(crate) async fn admit(
+    guests: &Guests,
+    target: impl Into<Target>,
+    intent: Intent,
+    caller: Caller,
+) -> Result<Admitted<'_>, Error> {
+    let mut request = Request::new(guests, target.into(), intent, caller);
+    // The holder of the guest lock may be waiting for the suspended guest.
+    request.examine(&[Condition::Suspended]).await?;
+    let lock = guests.lock_guest(request.vmid).await;
+    request.admit(HeldLock::Own(lock)).await
+}
+
+/// Like [`admit`], for a caller that already holds the guest lock.
+pub(crate) async fn admit_holding<'a>(
+    guests: &'a Guests,
+    target: impl Into<Target>,
+    guest_lock: &'a OwnedMutexGuard<()>,
+    intent: Intent,
+    caller: Caller,
+) -> Result<Admitted<'a>, Error> {
+    Request::new(guests, target.into(), intent, caller).admit(HeldLock::Lent(guest_lock)).await
+}
+
+/// Takes the guest lock for a QEMU that receives a migration, whose source has admitted the guest and still owns its
+/// configuration. Keep the result until that QEMU is registered.
+pub(crate) async fn admit_incoming(guests: &Guests, vmid: Vmid) -> Result<impl Send + use<>, Error> {
+    let lock = guests.lock_guest(vmid).await;
+    let mut request = Request::new(guests, vmid.into(), Intent::Start { has_run: false }, Caller::Recovery);
+    request.examine(&[Condition::Running, Condition::NetworkTrial]).await?;
+    Ok((lock, request.no_trial))
+}
+
+/// Rejects what [`admit`] would reject from the guest's state on this node and from its configuration, which it returns.
+///
+/// It takes no guest lock, settles nothing and permits no write. It serves requests that must not wait for that lock, and
+/// those that should fail before a long preparation.
+pub(crate) async fn check(
+    guests: &Guests,
+    target: impl Into<Target>,
+    intent: Intent,
+    caller: Caller,
+) -> Result<LoadedConfig, Error> {
+    let mut request = Request::new(guests, target.into(), intent, caller);
+    request.examine(&[Condition::Suspended, Condition::Managed, Condition::Mounted]).await?;
+    let loaded = request.load().await?;
+    request.examine(&[Condition::Running]).await?;
+    check_config(request.vmid, &loaded.config, intent, caller)?;
+    Ok(loaded)
+}
+
+/// The part of [`check`] that needs no configuration, which a stray guest or the target of a migration lacks.
+pub(crate) async fn check_early(
+    guests: &Guests,
+    vmid: Vmid,
+    intent: Intent,
+    caller: Caller,
+) -> Result<(), Error> {
+    Request::new(guests, vmid.into(), intent, caller)
+        .examine(&[Condition::Suspended, Condition::Managed])
+        .await
+}
+
+/// Rejects a configuration that differs from the one that the caller has seen. An empty digest matches any.
+pub(crate) fn check_digest(vmid: Vmid, loaded: &LoadedConfig, expected: &str) -> Result<(), Error> {
+    if expected.is_empty() || expected == loaded.digest() {
+        Ok(())
+    } else {
+        Err(Error::DigestMismatch(vmid.get()))
+    }
+}
+
+/// An operation that asks for admission, with what has been found out about its guest.
+struct Request<'a> {
+    guests: &'a Guests,
+    vmid: Vmid,
+    kind: Option<GuestKind>,
+    intent: Intent,
+    caller: Caller,
+    ha: Option<HaState>,
+    /// Keeps a network trial from beginning.
+    no_trial: Option<Announcement>,
+}
+
+impl<'a> Request<'a> {
+    fn new(guests: &'a Guests, Target(vmid, kind): Target, intent: Intent, caller: Caller) -> Self {
+        Self { guests, vmid, kind, intent, caller, ha: None, no_trial: None }
+    }
+
+    async fn admit(mut self, lock: HeldLock<'a>) -> Result<Admitted<'a>, Error> {
+        self.examine_node().await?;
+        let loaded = self.load().await?;
+        self.examine_guest(&loaded).await?;
+        Ok(Admitted { request: self, loaded, lock })
+    }
+
+    /// Examines the conditions that are reported even without quorum.
+    async fn examine_node(&mut self) -> Result<(), Error> {
+        use Condition::{Managed, Mounted, NetworkTrial, Running, Suspended};
+        // The start of a running guest neither waits for a trial nor is passed on to HA.
+        if matches!(self.intent, Intent::Start { .. }) {
+            self.examine(&[Running]).await?;
+        }
+        self.examine(&[Suspended, NetworkTrial, Managed, Mounted]).await
+    }
+
+    /// Examines the other conditions. A takeover reverts volumes, so it comes after every rejection.
+    async fn examine_guest(&mut self, loaded: &LoadedConfig) -> Result<(), Error> {
+        use Condition::{PendingTakeover, Replicated, Running, RunsElsewhere};
+        self.examine(&[Running]).await?;
+        check_config(self.vmid, &loaded.config, self.intent, self.caller)?;
+        self.examine(&[Replicated, RunsElsewhere, PendingTakeover]).await
+    }
+
+    async fn load(&self) -> Result<LoadedConfig, Error> {
+        let loaded = match self.intent.needs_quorum() {
+            true => self.guests.load_latest_config(self.vmid).await?,
+            false => self.guests.load_config(self.vmid).await?,
+        };
+        match self.kind {
+            Some(kind) if kind != loaded.kind => {
+                Err(Error::WrongGuestType { vmid: self.vmid.get(), is: loaded.kind })
+            }
+            _ => Ok(loaded),
+        }
+    }
+
+    async fn ha(&mut self) -> Result<HaState, Error> {
+        match self.ha {
+            Some(known) => Ok(known),
+            None => Ok(*self.ha.insert(ha::state_of(self.guests, self.vmid).await?)),
+        }
+    }
+
+    async fn examine(&mut self, conditions: &[Condition]) -> Result<(), Error> {
+        for &condition in conditions {
+            if verdict(self.intent, condition, self.caller) != Verdict::Admit {
+                // Boxed, so that the future of every operation does not contain that of a takeover.
+                Box::pin(self.clear(condition)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Succeeds once the condition does not hold. Those that the table settles are ended, and the others are errors.
+    async fn clear(&mut self, condition: Condition) -> Result<(), Error> {
+        let Self { guests, vmid, .. } = *self;
+        let reject_if = |holds, error| if holds { Err(error) } else { Ok(()) };
+        match condition {
+            Condition::Suspended => {
+                reject_if(fence::is_suspended(guests, vmid), Error::Suspended(vmid.get()))
+            }
+            Condition::Running => reject_if(guests.is_running(vmid), Error::Running(vmid.get())),
+            Condition::NetworkTrial => {
+                let limit = network_trial::wait_of(self.intent, self.caller);
+                self.no_trial = Some(network_trial::admit(guests, vmid, limit).await?);
+                Ok(())
+            }
+            Condition::Managed => reject_if(self.ha().await?.is_managed, Error::HaManaged(vmid.get())),
+            Condition::Mounted => {
+                let locked = Error::Locked { vmid: vmid.get(), lock: MOUNT_LOCK.to_owned() };
+                reject_if(host_mount::is_mounted(&guests.storages.node, vmid), locked)
+            }
+            Condition::Replicated => guard::reject(guests, vmid, "it cannot become a template").await,
+            Condition::RunsElsewhere if guests.is_running(vmid) => Ok(()),
+            Condition::RunsElsewhere => ha::check_no_instance(guests, vmid, self.ha().await?).await,
+            Condition::PendingTakeover => scheduled::before_start(guests, vmid).await,
+            // `check_config` finds these in the configuration.
+            Condition::Locked(_) | Condition::Migrating | Condition::Template | Condition::Protected => {
+                Ok(())
+            }
+        }
+    }
+}
+
+/// The config lock of a mounted container.
+pub(crate) const MOUNT_LOCK: &str = "mounted";
