@@ -67,6 +67,12 @@ async fn withheld(config: &VmConfig) -> Vec<(&str, &'static Trigger)> {
     host::qemu_version().await.map(|version| of_version(config, &version)).unwrap_or_default()
 }
 
+/// Whether the installed QEMU hangs if a guest trims an IDE or SATA disk during a drain. Withholding `discard` does not stop a
+/// guest that trims although the disk does not announce it.
+pub async fn can_trim_hang() -> bool {
+    host::qemu_version().await.is_some_and(|version| Fault::DrainDuringTrimDeadlocks.affects(&version))
+}
+
 /// The configuration from which to build a command line or a hot-plugged drive.
 pub(crate) async fn limit(config: &VmConfig) -> VmConfig {
     let mut limited = config.clone();

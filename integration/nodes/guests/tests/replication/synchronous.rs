@@ -7,7 +7,7 @@ use std::{
 };
 
 use cluster_tests::{Lab, wait};
-use guest_tests::{done, has_qemu, pid, qm_line, qmp, refused, run_ok, status_is};
+use guest_tests::{done, has_qemu, pid, qm_line, qmp, refused, run_ok, run_refused, status_is};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -256,6 +256,13 @@ async fn a_stop_keeps_the_replica_and_a_crash_or_a_failed_disk_loses_nothing() {
     assert_equal(replica, primary, vmid).await;
 }
 
+/// Whether the QEMU of a running VM hangs if its guest trims a replicated SATA disk.
+async fn can_trim_hang(node: &Node, vmid: &str) -> bool {
+    let found = qmp(node, vmid, "query-version", json!({})).await;
+    let version = ["major", "minor", "micro"].map(|part| found["qemu"][part].as_u64().unwrap());
+    version < [10, 0, 10] || ([10, 1, 0]..[11, 0, 1]).contains(&version)
+}
+
 #[tokio::test]
 async fn a_job_begins_with_a_restart_spares_foreign_volumes_and_ends_without_one() {
     if !has_qemu() {
@@ -274,7 +281,16 @@ async fn a_job_begins_with_a_restart_spares_foreign_volumes_and_ends_without_one
     let second = |node: &Node| disk(node, vmid).with_file_name("vm-100-disk-1.raw");
     fs::OpenOptions::new().write(true).open(second(primary)).unwrap().write_all_at(b"second", 4096).unwrap();
     done(primary, &["start", vmid]).await;
-    run_ok(primary, "pvesr", &["create-local-job", "100-0", replica.name(), "--mode", "sync"]).await;
+    let create = ["create-local-job", "100-0", replica.name(), "--mode", "sync"];
+    let rejects_sata = can_trim_hang(primary, vmid).await;
+    if rejects_sata {
+        let message = run_refused(primary, "pvesr", &create, "REPLICATION_UNSUPPORTED").await;
+        assert!(message.contains("sata0: this QEMU hangs"), "{message}");
+        done(primary, &["stop", vmid]).await;
+        qm_line(primary, "set 100 --delete sata0").await;
+        done(primary, &["start", vmid]).await;
+    }
+    run_ok(primary, "pvesr", &create).await;
     assert_eq!(job(primary, vmid).await["restart_needed"], true);
 
     // A volume that merely has the name is never overwritten.
@@ -296,10 +312,14 @@ async fn a_job_begins_with_a_restart_spares_foreign_volumes_and_ends_without_one
     fs::remove_file(disk(replica, vmid)).unwrap();
     guest.recovers(&before).await;
     assert!(fs::read(second(primary)).unwrap() == fs::read(second(replica)).unwrap());
-    guest.survives("killed, with three buses", |export| signal(export, Signal::SIGKILL)).await;
+    guest.survives("killed, with several buses", |export| signal(export, Signal::SIGKILL)).await;
+
+    done(primary, &["stop", vmid]).await;
+    if rejects_sata {
+        refused(primary, &["set", vmid, "--sata0", "local:0.01"], "REPLICATION_UNSUPPORTED").await;
+    }
 
     // The replica's copy never runs, even if the config is moved there by hand.
-    done(primary, &["stop", vmid]).await;
     let [here, there] = [primary, replica].map(|node| format!("nodes/{}/qemu-server/100.conf", node.name()));
     cluster_tests::cli::done(primary, &["cfg", "mv", &here, &there]).await;
     refused(replica, &["start", vmid], "REPLICATION_ROLE_MISMATCH").await;

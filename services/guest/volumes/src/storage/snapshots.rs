@@ -49,3 +49,16 @@ impl Storages {
         Ok(self.native_snapshots(volume).await?.iter().any(|one| one == name))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_short_and_plain() {
+        for bad in ["", "1a", "a b", "current", "PENDING", "a]", &"a".repeat(41)] {
+            assert!(check_snapshot_name(bad).is_err(), "{bad}");
+        }
+        assert!(check_snapshot_name("before-upgrade_2").is_ok());
+    }
+}

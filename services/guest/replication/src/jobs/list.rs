@@ -1,0 +1,181 @@
+//! Lists the jobs. Each guest's node adds what is not in the config store, such as the progress of a copy.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use guestd_registry::{Error as GuestError, Registry, parse_config};
+use guestd_volumes::{Placement, digest};
+use quorate_daemon::{client::deadline, telemetry::chain};
+use quorate_formats::{
+    paths::REPLICATION_CFG,
+    replication::{Definition, Mode, sync::State},
+};
+use quorate_proto::guest::v1::{
+    ListReplicationJobsRequest, ListReplicationJobsResponse, ReplicationJob,
+    replication_job_service_client::ReplicationJobServiceClient,
+};
+use quorate_types::{GuestKind, Vmid};
+
+use super::{
+    edit::Records,
+    status::{self, Context, Guest},
+};
+use crate::{Error, Replication, peer, scheduled, store, sync};
+
+/// How long another node may take. It is below the default deadline of the commands.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The sections of the file, and the nodes of their guests.
+pub(super) struct View {
+    pub(super) definitions: Vec<Definition>,
+    digest: String,
+    placements: BTreeMap<Vmid, Placement>,
+    /// On a standalone node, this holds the reason why no job can run.
+    context: Result<Context, String>,
+}
+
+impl View {
+    /// Reads this node's replica of the config store. Without jobs, that is one call.
+    pub(super) async fn read(registry: &Registry) -> Result<Self, Error> {
+        let content = registry.store.get(REPLICATION_CFG).await?.map(|file| file.content).unwrap_or_default();
+        let (definitions, digest) = (store::parse_jobs(&content)?.definitions(), digest(&content));
+        let mut view = Self { definitions, digest, placements: BTreeMap::new(), context: Err(String::new()) };
+        if !view.definitions.is_empty() {
+            view.context = match store::cluster(registry).await {
+                Ok(cluster) => Ok(Context { cluster, nodes: registry.cluster_nodes().await? }),
+                Err(Error::Rejected { message, .. }) => Err(message),
+                Err(error) => return Err(error),
+            };
+            view.placements = registry.placements().await?.into_iter().collect();
+        }
+        Ok(view)
+    }
+
+    /// The node of a job's guest.
+    pub(super) fn owner(&self, definition: &Definition) -> Option<&str> {
+        Some(&self.placements.get(&definition.id?.vmid)?.node)
+    }
+
+    /// The status of a job. It is complete for a guest of this node.
+    pub(super) async fn status(
+        &self,
+        replication: &Replication,
+        definition: &Definition,
+    ) -> Result<ReplicationJob, Error> {
+        let source = self.owner(definition).unwrap_or_default().to_owned();
+        let blocked =
+            |problem| status::blocked(ReplicationJob { source, ..status::defined(definition) }, problem);
+        let Some((id, placement)) = definition.id.and_then(|id| Some((id, self.placements.get(&id.vmid)?)))
+        else {
+            let missing = format!("the guest does not exist; run 'pvesr delete {}'", definition.name);
+            return Ok(blocked(definition.job.clone().err().unwrap_or(missing)));
+        };
+        let context = match &self.context {
+            Ok(context) => context,
+            Err(problem) => return Ok(blocked(problem.clone())),
+        };
+        let guest = match read_guest(&replication.registry, id.vmid, placement).await {
+            Ok(guest) => guest,
+            Err(error @ (Error::Rejected { .. } | Error::Registry(GuestError::ConfigSyntax { .. }))) => {
+                return Ok(blocked(chain(&error)));
+            }
+            Err(error) => return Err(error),
+        };
+        let mut job = status::recorded(definition, &guest, context);
+        match &definition.job {
+            Ok(defined) if guest.placement.node == replication.registry.node && job.problem.is_empty() => {
+                match defined.mode {
+                    Mode::Sync => sync::status::describe(replication, id, &mut job),
+                    Mode::Scheduled => scheduled::control::describe(replication, id, &mut job),
+                }
+            }
+            _ => {}
+        }
+        Ok(job)
+    }
+
+    fn is_online(&self, node: &str) -> bool {
+        self.context.as_ref().is_ok_and(|context| context.nodes.get(node) == Some(&true))
+    }
+}
+
+async fn read_guest(registry: &Registry, vmid: Vmid, listed: &Placement) -> Result<Guest, Error> {
+    let mut placement = listed.clone();
+    let file = match registry.store.get(&placement.config_path(vmid)).await? {
+        Some(file) => Some(file),
+        // It has migrated or was destroyed since the list was made.
+        None => {
+            placement = registry.placement(vmid).await?.unwrap_or(placement);
+            registry.store.get(&placement.config_path(vmid)).await?
+        }
+    };
+    let kind = GuestKind::of_index(&placement.kind);
+    let config = file.map(|file| parse_config(vmid, kind, file)).transpose()?.map(|it| it.config);
+    let selection = store::selection(registry, vmid, &config.unwrap_or_default()).await?;
+    Ok(Guest { placement, selection, records: Records::read(registry, vmid).await? })
+}
+
+/// Serves `ListReplicationJobs`, with the status that each guest's node reports.
+pub(super) async fn list(
+    replication: &Replication,
+    request: &ListReplicationJobsRequest,
+) -> Result<ListReplicationJobsResponse, Error> {
+    let registry = &replication.registry;
+    let view = View::read(registry).await?;
+    let is_listed = |definition: &&Definition| {
+        (request.vmid == 0 || definition.id.is_some_and(|id| id.vmid.get() == request.vmid))
+            && (!request.local_only || view.owner(definition) == Some(&registry.node))
+    };
+    let definitions: Vec<&Definition> = view.definitions.iter().filter(is_listed).collect();
+    let owners = definitions.iter().filter_map(|definition| view.owner(definition));
+    let peers: BTreeSet<&str> =
+        owners.filter(|node| *node != registry.node && view.is_online(node)).collect();
+    let responses = join_all(peers.iter().map(|node| jobs_of(registry, node, request.vmid))).await;
+    let (mut reported, mut responsive) = (BTreeMap::new(), BTreeSet::from([registry.node.as_str()]));
+    for (node, response) in peers.into_iter().zip(responses) {
+        match response {
+            Ok(jobs) => {
+                responsive.insert(node);
+                reported.extend(jobs.into_iter().rev().map(|job| (job.id.clone(), job)));
+            }
+            Err(error) => {
+                tracing::debug!(node, error = chain(&error), "cannot list a node's replication jobs")
+            }
+        }
+    }
+    let mut jobs = Vec::new();
+    for definition in definitions {
+        jobs.push(match definition.id.and_then(|id| reported.remove(&id.to_string())) {
+            Some(job) => job,
+            None => ReplicationJob {
+                source_unreachable: view.owner(definition).is_some_and(|node| !responsive.contains(node)),
+                ..view.status(replication, definition).await?
+            },
+        });
+    }
+    jobs.sort_by_key(|job| (job.vmid, job.number));
+    Ok(ListReplicationJobsResponse { jobs, digest: view.digest.clone() })
+}
+
+async fn jobs_of(registry: &Registry, node: &str, vmid: u32) -> Result<Vec<ReplicationJob>, Error> {
+    let request = deadline(ListReplicationJobsRequest { vmid, local_only: true }, PEER_TIMEOUT);
+    let mut client = ReplicationJobServiceClient::new(peer::channel(registry, node)?);
+    Ok(client.list_replication_jobs(request).await?.into_inner().jobs)
+}
+
+/// The nodes with a complete replica of each of a guest's volumes, sorted.
+pub async fn replicas(registry: &Registry, vmid: Vmid) -> Result<BTreeMap<String, Vec<String>>, Error> {
+    let Records { sync, scheduled } = Records::read(registry, vmid).await?;
+    let current = sync.map(|it| it.value).filter(|record| record.state == State::Current);
+    let states = scheduled.into_iter().flat_map(|it| it.value.jobs.into_values());
+    let mut copies: BTreeMap<_, _> = states.filter_map(|it| Some((it.target, it.replica?.volumes))).collect();
+    copies.extend(current.map(|record| (record.replica, record.volumes)));
+    let mut nodes: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (node, volumes) in copies {
+        volumes.into_iter().for_each(|volume| nodes.entry(volume).or_default().push(node.clone()));
+    }
+    Ok(nodes)
+}

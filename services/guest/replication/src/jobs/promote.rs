@@ -1,0 +1,143 @@
+//! `pvesr promote`: moves the guest of a node that is powered off to a replica of either mode.
+
+use guestd_registry::{
+    Change, Error as GuestError, Registry, Write, Writer, lease,
+    offline::{remove_ended_lock, require_off},
+    tool,
+};
+use quorate_client::{Priority, Transaction};
+use quorate_daemon::clock::now;
+use quorate_formats::{
+    guest::lease as lease_file,
+    replication::{
+        JobId, Mode, Selection,
+        promotion::{self, Rejection},
+    },
+};
+use quorate_proto::guest::v1::{PromoteReplicaRequest, PromoteReplicaResponse};
+use quorate_types::Reason;
+use tonic::Code;
+
+use crate::{
+    Error, Replication, check_lock,
+    error::{invalid_field, rejected, wrong_role},
+    store::{self, Read, Stored},
+    timestamp,
+};
+
+/// A permitted promotion.
+struct Promotion {
+    /// The node with the primary copy, and the node that gets the guest.
+    from: String,
+    to: String,
+    mode: Mode,
+    /// The next record, with the version that it replaces.
+    record: Stored<String>,
+    /// Writes after this Unix time may be lost; `None` if none are.
+    data_time: Option<u64>,
+}
+
+/// Moves the configuration, the record and the lease in one transaction. Any node can do that.
+pub(super) async fn promote(
+    replication: &Replication,
+    request: PromoteReplicaRequest,
+) -> Result<PromoteReplicaResponse, Error> {
+    let registry = &replication.registry;
+    let id = super::job_id(request.vmid, request.number)?;
+    let vmid = id.vmid;
+    // The probe can take seconds, so it precedes the reads on which the transaction depends.
+    let is_off = require_off(registry, vmid, &request.node_is_off).await;
+    if !store::jobs(registry, Read::Latest).await?.value.contains(id) {
+        let message = format!("replication job '{id}' does not exist; see 'pvesr list'");
+        return Err(Error::new(Code::NotFound, Reason::ReplicationJobUnknown, message));
+    }
+    let (placement, loaded) = store::guest(registry, vmid).await?;
+    let selection = store::selection(registry, vmid, &loaded.config).await?;
+    let Promotion { from, to, mode, record, data_time } = decide(registry, id, &selection).await?;
+    if request.node_is_off != from {
+        let reason = format!(
+            "guest {vmid} has its disks on node '{from}'; power it off, and add --node-is-off {from}"
+        );
+        return Err(invalid_field("node_is_off", reason));
+    }
+    if lease::is_online(registry, &from).await? {
+        let cause = format!("node '{from}' is online; migrate the guest instead, or power that node off");
+        return Err(wrong_role(vmid, cause));
+    }
+    is_off?;
+    if data_time.is_some() && !request.accept_data_loss {
+        let cause = format!(
+            "the replica on node '{to}' may lack acknowledged writes; wait for node '{from}', or add --accept-data-loss"
+        );
+        return Err(rejected(vmid, Reason::ReplicaNotCurrent, cause));
+    }
+    let mut config = loaded.config.clone();
+    remove_ended_lock(&mut config);
+    check_lock(vmid, &config)?;
+
+    let mut transaction = Transaction::default();
+    match lease::holder(registry, vmid).await? {
+        (Some(node), version) if node == from => transaction.delete(lease_file::path(vmid), Some(version)),
+        (Some(node), _) => return Err(GuestError::LeaseHeld { vmid: vmid.get(), node }.into()),
+        (None, version) => transaction.check(lease_file::path(vmid), version),
+    }
+    store::put_record(registry, &mut transaction, (mode, vmid), record.value, record.version).await?;
+    replication.fencing.declare_takeover(vmid, &mut transaction).await?;
+    // The owner is the replica's node if the operator has already moved the configuration there by hand.
+    let writer = Writer::Failover { vmid, owner: &placement.node };
+    let write =
+        Write::new(writer, &loaded, Change::Move { to: &to, config: Some(&config) }).with(transaction);
+    registry.write(write).await.map_err(GuestError::modified(vmid))?;
+
+    let loss = data_time.map_or_else(
+        || "no write is lost".to_owned(),
+        |time| format!("the writes of up to {} s are lost", now().saturating_sub(time)),
+    );
+    let message =
+        format!("guest {vmid} was promoted on node '{to}', as node '{from}' is powered off; {loss}");
+    registry.cluster_log(Priority::Warning, message).await;
+    let mut warnings =
+        vec![format!("start the guest with '{} start {vmid}', unless HA does", tool(loaded.kind))];
+    if data_time.is_some() && mode == Mode::Sync {
+        warnings.push(format!(
+            "the copy on node '{from}' is kept, and the guest is unprotected until 'pvesr update {id} --discard-replica'"
+        ));
+    }
+    Ok(PromoteReplicaResponse { node: to, data_time: data_time.map(timestamp), warnings })
+}
+
+/// The promotion that loses the least.
+async fn decide(registry: &Registry, id: JobId, selection: &Selection) -> Result<Promotion, Error> {
+    let vmid = id.vmid;
+    let reject = |rejection: Rejection| rejected(vmid, rejection.reason(), rejection);
+    let cluster = store::cluster(registry).await?;
+    if let Some(Stored { value: record, version }) = store::sync_record(registry, vmid, Read::Local).await? {
+        selection.check_within(&record.volumes).map_err(reject)?;
+        let (next, data_time) = match promotion::promote(&record, &record.replica, cluster) {
+            Ok(next) => (next, None),
+            Err(_) => {
+                let since = record.unprotected.map_or_else(now, |unprotected| unprotected.since);
+                (promotion::force(&record, now()).map_err(reject)?, Some(since))
+            }
+        };
+        let (from, to, record) = (record.primary, record.replica, Stored { value: next.print(), version });
+        return Ok(Promotion { from, to, mode: Mode::Sync, record, data_time });
+    }
+    let stored = store::scheduled_record(registry, vmid, Read::Local).await?;
+    let Some((stored, state)) = stored.as_ref().and_then(|it| Some((it, it.value.jobs.get(&id.number)?)))
+    else {
+        let cause = format!("job '{id}' has not run yet; wait for the guest's node, or restore a backup");
+        return Err(rejected(vmid, Reason::ReplicaNotCurrent, cause));
+    };
+    let to = state.target.clone();
+    let replica = state.replica.as_ref().ok_or_else(|| reject(Rejection::NoReplica { node: to.clone() }))?;
+    selection.check_within(&replica.volumes).map_err(reject)?;
+    let record = Stored { value: stored.value.taken_over(&to).print(), version: stored.version };
+    Ok(Promotion {
+        from: stored.value.source.clone(),
+        to,
+        mode: Mode::Scheduled,
+        record,
+        data_time: Some(replica.time),
+    })
+}

@@ -1,0 +1,185 @@
+//! Reads the jobs and records of replication from the config store, and adds their changes to transactions.
+//!
+//! A damaged or newer record is an error, never a missing one: a guest without a record starts without its replica.
+
+use std::collections::BTreeSet;
+
+use guestd_registry::{Error as GuestError, LoadedConfig, Registry, parse_config};
+use guestd_volumes::Placement;
+use quorate_client::{Transaction, quorum};
+use quorate_daemon::telemetry::chain;
+use quorate_formats::{
+    guest::VmConfig,
+    paths::REPLICATION_CFG,
+    replication::{self, Config, Mode, Selection, promotion::Cluster, scheduled, sync},
+};
+use quorate_types::{GuestKind, Reason, Vmid};
+use tonic::Code;
+
+use crate::{Error, error::rejected};
+
+/// The content of a file, with the version for its compare-and-swap.
+#[derive(Debug, Clone)]
+pub(crate) struct Stored<T> {
+    pub(crate) value: T,
+    /// 0 if the file does not exist.
+    pub(crate) version: u64,
+}
+
+/// How recent a read must be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Read {
+    /// From this node's copy of the store. That suffices for a status, or after a linearizable read of another file.
+    Local,
+    /// Linearizable, which requires quorum.
+    Latest,
+}
+
+async fn read(registry: &Registry, path: &str, how: Read) -> Result<Option<quorate_client::File>, Error> {
+    Ok(match how {
+        Read::Local => registry.store.get(path).await?,
+        Read::Latest => registry.store.get_linearizable(path).await?,
+    })
+}
+
+/// `replication.cfg`.
+pub(crate) async fn jobs(registry: &Registry, how: Read) -> Result<Stored<Config>, Error> {
+    let Some(file) = read(registry, REPLICATION_CFG, how).await? else {
+        return Ok(Stored { value: Config::default(), version: 0 });
+    };
+    Ok(Stored { value: parse_jobs(&file.content)?, version: file.version })
+}
+
+/// Parses the content of `replication.cfg`.
+pub(crate) fn parse_jobs(content: &[u8]) -> Result<Config, Error> {
+    Config::parse(content).map_err(|error| {
+        let message = format!("{REPLICATION_CFG}: {error}; correct the file");
+        Error::new(Code::FailedPrecondition, Reason::ReplicationConfigMalformed, message)
+    })
+}
+
+/// This node's copy of `replication.cfg`; `None` if it is malformed. Such a file runs no job and changes no record, and a
+/// finding reports it.
+pub(crate) async fn parsable_jobs(registry: &Registry) -> Result<Option<Stored<Config>>, Error> {
+    match jobs(registry, Read::Local).await {
+        Err(Error::Rejected { .. }) => Ok(None),
+        jobs => jobs.map(Some),
+    }
+}
+
+/// The guests that have a record of this mode.
+pub(crate) async fn recorded_guests(registry: &Registry, mode: Mode) -> Result<BTreeSet<Vmid>, Error> {
+    let directory = replication::directory(mode);
+    let guest = |name: &String| Some(replication::parse_path(&format!("{directory}/{name}"))?.1);
+    Ok(registry.store.names(&directory).await?.iter().filter_map(guest).collect())
+}
+
+/// The placement and the configuration of a guest on any node.
+pub(crate) async fn guest(registry: &Registry, vmid: Vmid) -> Result<(Placement, LoadedConfig), Error> {
+    // The guest can migrate between the two reads.
+    for _ in 0..3 {
+        let placement = registry.placement(vmid).await?.ok_or(GuestError::GuestUnknown(vmid.get()))?;
+        if let Some(file) = registry.store.get(&placement.config_path(vmid)).await? {
+            let loaded = parse_config(vmid, GuestKind::of_index(&placement.kind), file)?;
+            return Ok((placement, loaded));
+        }
+    }
+    Err(GuestError::DigestMismatch(vmid.get()).into())
+}
+
+/// The configuration of a guest of this node; `None` if another node owns the guest, or if it does not exist.
+pub(crate) async fn local_config(registry: &Registry, vmid: Vmid) -> Result<Option<VmConfig>, Error> {
+    match registry.load_config(vmid).await {
+        Err(GuestError::OnOtherNode { .. } | GuestError::GuestUnknown(_)) => Ok(None),
+        loaded => Ok(Some(loaded?.config)),
+    }
+}
+
+/// The record of a guest's synchronous job.
+pub(crate) async fn sync_record(
+    registry: &Registry,
+    vmid: Vmid,
+    how: Read,
+) -> Result<Option<Stored<sync::Record>>, Error> {
+    record(registry, vmid, Mode::Sync, how, |path, content| sync::Record::parse(path, content)).await
+}
+
+/// The record of a guest's scheduled jobs.
+pub(crate) async fn scheduled_record(
+    registry: &Registry,
+    vmid: Vmid,
+    how: Read,
+) -> Result<Option<Stored<scheduled::Record>>, Error> {
+    record(registry, vmid, Mode::Scheduled, how, |path, content| scheduled::Record::parse(path, content))
+        .await
+}
+
+async fn record<T>(
+    registry: &Registry,
+    vmid: Vmid,
+    mode: Mode,
+    how: Read,
+    parse: fn(&str, &[u8]) -> Result<T, quorate_state::Error>,
+) -> Result<Option<Stored<T>>, Error> {
+    let path = replication::path(mode, vmid);
+    let Some(file) = read(registry, &path, how).await? else { return Ok(None) };
+    let value = parse(&path, &file.content).map_err(|error| match error {
+        quorate_state::Error::Newer(newer) => rejected(vmid, Reason::StateFormatNewer, newer),
+        error => {
+            let remedy = "find the node with the newest disks, then run 'pvesr delete --force'";
+            let cause = format!("{path} is damaged: {}; {remedy}", chain(&error));
+            rejected(vmid, Reason::ReplicationRecordInvalid, cause)
+        }
+    })?;
+    Ok(Some(Stored { value, version: file.version }))
+}
+
+/// Adds the write of a record that replaces `version`, which is 0 for a new one.
+pub(crate) async fn put_record(
+    registry: &Registry,
+    transaction: &mut Transaction,
+    (mode, vmid): (Mode, Vmid),
+    text: String,
+    version: u64,
+) -> Result<(), Error> {
+    if version == 0 {
+        registry.store.ensure_dir(&replication::directory(mode)).await?;
+    }
+    transaction.put(replication::path(mode, vmid), text, Some(version));
+    Ok(())
+}
+
+/// The volumes that a guest's jobs copy. A storage that is not defined counts as local.
+pub(crate) async fn selection(
+    registry: &Registry,
+    vmid: Vmid,
+    config: &VmConfig,
+) -> Result<Selection, Error> {
+    let storages = registry.storages.storage_config().await?;
+    Ok(Selection::of(vmid, config, |name| storages.get(name).is_some_and(|storage| storage.is_shared())))
+}
+
+/// The cluster's quorum rule, and whether it is overridden.
+pub(crate) async fn cluster(registry: &Registry) -> Result<Cluster, Error> {
+    Ok(observe_cluster(registry).await?.0)
+}
+
+/// Whether an override lets nodes commit without a majority. The overridden quorum rises as nodes return, so an override can
+/// remain after it needs a majority again.
+pub(crate) async fn can_minority_commit(registry: &Registry) -> Result<bool, Error> {
+    let (cluster, needs_majority) = observe_cluster(registry).await?;
+    Ok(cluster.is_overridden && !needs_majority)
+}
+
+/// The cluster, and whether its quorum needs nodes with a majority of all votes.
+async fn observe_cluster(registry: &Registry) -> Result<(Cluster, bool), Error> {
+    let Some(conf) = quorate_pki::nodes::cluster_conf(&registry.store, &registry.root).await else {
+        let message = "replication needs a cluster, but this node has no valid corosync.conf";
+        return Err(Error::new(Code::FailedPrecondition, Reason::NotInCluster, message));
+    };
+    let votes = registry.quorum_status().await?;
+    // Under an override, a QDevice's vote no longer proves that this side has the latest writes.
+    let node_quorum = votes.quorum.saturating_sub(conf.device_votes().unwrap_or(0));
+    let needs_majority = votes.changing_rule.is_none() && node_quorum > conf.expected_votes() / 2;
+    Ok((quorum::for_replication(&votes, &conf), needs_majority))
+}

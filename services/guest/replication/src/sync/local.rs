@@ -1,0 +1,244 @@
+//! This node's durable state of a synchronous job, in `var/lib/quorate/guestd/replication/VMID/sync/`.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `stamp.json` | the [`Stamp`] of this node's copy |
+//! | `witness.json` | the [proof](super::witness) that the idle copy is unchanged |
+//! | `volumes.json` | the volumes that belong to the job |
+//! | `alone.json` | the mark that this copy has writes which the other lacks, even if the config store forgets that |
+//! | `bitmaps.json`, `HASH.qcow2` | the generation of the saved bitmaps, and that of each volume |
+
+use std::{collections::BTreeSet, fs, io, path::PathBuf};
+
+use guestd_qemu::{
+    replication::{bitmaps, observe::observe},
+    vm::Vm,
+};
+use guestd_registry::{Registry, error::VolumeError};
+use guestd_volumes::blocking;
+use quorate_types::Vmid;
+use replication_core::{LocalCopy, Mismatch, Record, Stamp, VolumeIdentity};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::driver::Driver;
+use crate::{
+    Error,
+    error::{failed, warn},
+    files,
+};
+
+const STAMP: &str = "stamp.json";
+const VOLUMES: &str = "volumes.json";
+const ALONE: &str = "alone.json";
+const BITMAPS: &str = "bitmaps.json";
+
+/// The volumes that a job has allocated on this node, or that its guest has run on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Owned {
+    pub(super) first_generation: u64,
+    pub(super) volumes: BTreeSet<String>,
+    /// The volumes were last used as the replica, so none of them is the only copy of its data.
+    pub(super) is_replica: bool,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Generation {
+    generation: u64,
+}
+
+fn directory(registry: &Registry, vmid: Vmid) -> PathBuf {
+    registry.root.replication_dir(vmid).join("sync")
+}
+
+/// Reads one of the files. Returns `None` if it is missing or damaged.
+pub(super) async fn read<T: DeserializeOwned>(
+    registry: &Registry,
+    vmid: Vmid,
+    name: &str,
+) -> Result<Option<T>, Error> {
+    files::read(vmid, directory(registry, vmid).join(name)).await
+}
+
+pub(super) async fn write(
+    registry: &Registry,
+    vmid: Vmid,
+    name: &str,
+    value: &(impl Serialize + Sync),
+) -> Result<(), Error> {
+    files::write(directory(registry, vmid).join(name), value).await
+}
+
+pub(super) async fn remove(registry: &Registry, vmid: Vmid, name: &str) -> Result<(), Error> {
+    files::remove(directory(registry, vmid).join(name)).await
+}
+
+/// Whether this node has any state of a synchronous job for the guest.
+pub(super) fn exists(registry: &Registry, vmid: Vmid) -> bool {
+    directory(registry, vmid).exists()
+}
+
+/// Removes all state, when the job has ended or has left this node.
+pub(super) async fn forget(registry: &Registry, vmid: Vmid) -> Result<(), Error> {
+    remove(registry, vmid, STAMP).await?;
+    let (directory, parent) = (directory(registry, vmid), registry.root.replication_dir(vmid));
+    blocking(move || {
+        match fs::remove_dir_all(&directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => removed.map_err(Error::file(&directory))?,
+        }
+        // This fails, as intended, while a scheduled job has files there.
+        let _ = fs::remove_dir(parent);
+        Ok(())
+    })
+    .await
+}
+
+pub(super) async fn stamp(registry: &Registry, vmid: Vmid) -> Result<Option<Stamp>, Error> {
+    read(registry, vmid, STAMP).await
+}
+
+pub(super) async fn write_stamp(registry: &Registry, vmid: Vmid, stamp: &Stamp) -> Result<(), Error> {
+    write(registry, vmid, STAMP, stamp).await
+}
+
+pub(super) async fn remove_stamp(registry: &Registry, vmid: Vmid) -> Result<(), Error> {
+    remove(registry, vmid, STAMP).await
+}
+
+/// The identity of those of these volumes that exist, by their IDs.
+pub(super) async fn identity(registry: &Registry, ids: &BTreeSet<String>) -> Result<VolumeIdentity, Error> {
+    let mut found = VolumeIdentity::new();
+    for id in ids {
+        match registry.storages.with_plugin(&id.parse()?, |plugin, volume| plugin.identity(volume)).await {
+            Ok(identity) => drop(found.insert(id.clone(), identity)),
+            Err(VolumeError::VolumeUnknown(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(found)
+}
+
+/// Why the volumes of a stopped primary are not the copy that the record describes. The replica may then be the only good one.
+pub(super) async fn mismatch(
+    registry: &Registry,
+    vmid: Vmid,
+    record: &Record,
+) -> Result<Option<Mismatch>, Error> {
+    let Some(min) = record.min_stamp.filter(|_| !registry.is_running(vmid)) else { return Ok(None) };
+    Ok(copy(registry, vmid, record).await?.check(min, record.generation).err())
+}
+
+/// This node's copy of the record's volumes.
+pub(super) async fn copy(registry: &Registry, vmid: Vmid, record: &Record) -> Result<LocalCopy, Error> {
+    let volumes = identity(registry, &record.volumes).await.inspect_err(|error| {
+        warn(vmid, error, "cannot examine the replicated volumes");
+    });
+    Ok(LocalCopy { stamp: stamp(registry, vmid).await?, volumes: volumes.ok() })
+}
+
+/// The volumes that belong to the record's job on this node. The list of an earlier job counts as empty.
+pub(super) async fn owned(registry: &Registry, vmid: Vmid, record: &Record) -> Result<Owned, Error> {
+    let first_generation = record.first_generation;
+    let found =
+        read::<Owned>(registry, vmid, VOLUMES).await?.filter(|it| it.first_generation >= first_generation);
+    Ok(found.unwrap_or(Owned { first_generation, ..Owned::default() }))
+}
+
+/// The volumes of the job with this first generation, if they are a replica without writes of their own.
+pub(super) async fn discardable(
+    registry: &Registry,
+    vmid: Vmid,
+    first_generation: u64,
+) -> Result<Option<Owned>, Error> {
+    let is_alone =
+        read::<Generation>(registry, vmid, ALONE).await?.is_some_and(|it| it.generation >= first_generation);
+    let found = read::<Owned>(registry, vmid, VOLUMES).await?;
+    Ok(found.filter(|it| it.first_generation == first_generation && !is_alone))
+}
+
+pub(super) async fn write_owned(registry: &Registry, vmid: Vmid, owned: &Owned) -> Result<(), Error> {
+    write(registry, vmid, VOLUMES, owned).await
+}
+
+/// Whether this job's guest has written to this copy alone, and no resync has followed.
+pub(super) async fn is_alone(registry: &Registry, vmid: Vmid, record: &Record) -> Result<bool, Error> {
+    let mark = read::<Generation>(registry, vmid, ALONE).await?;
+    Ok(mark.is_some_and(|mark| mark.generation >= record.first_generation))
+}
+
+/// Writes the alone mark, which must precede the first write without the replica. A failure, as on a full disk, does not keep the
+/// VM paused, unless a quorum override may undo the commit of `stale`.
+pub(super) async fn mark_alone(driver: &Driver, record: &Record) -> Result<(), Error> {
+    let (registry, vmid) = (&driver.registry, driver.vmid);
+    if is_alone(registry, vmid, record).await.unwrap_or(false) {
+        return Ok(());
+    }
+    let written = write(registry, vmid, ALONE, &Generation { generation: record.generation }).await;
+    match written {
+        Err(error) if !driver.settings.lock().cluster.is_some_and(|cluster| cluster.is_overridden) => {
+            warn(vmid, &error, "cannot mark that the VM runs without its replica");
+            Ok(())
+        }
+        written => written,
+    }
+}
+
+pub(super) async fn clear_alone(registry: &Registry, vmid: Vmid) -> Result<(), Error> {
+    remove(registry, vmid, ALONE).await
+}
+
+/// The generation of the saved bitmaps.
+pub(super) async fn saved_bitmap(registry: &Registry, vmid: Vmid) -> Result<Option<u64>, Error> {
+    Ok(read::<Generation>(registry, vmid, BITMAPS).await?.map(|saved| saved.generation))
+}
+
+/// A bitmap belongs to its volume, whose disk may get another key while the VM is stopped.
+fn bitmap_path(registry: &Registry, vm: &Vm, key: &str) -> PathBuf {
+    let volume = vm.replication.state().disks.remove(key).unwrap_or_default();
+    directory(registry, vm.vmid).join(format!("{}.qcow2", guestd_volumes::digest(volume.as_bytes())))
+}
+
+pub(super) async fn save_bitmaps(registry: &Registry, vm: &Vm) -> Result<(), Error> {
+    let vmid = vm.vmid;
+    let generation =
+        observe(vm).await?.vm.bitmaps.ok_or_else(|| failed(vmid, "it has no bitmap"))?.generation;
+    remove(registry, vmid, BITMAPS).await?;
+    let directory = directory(registry, vmid);
+    blocking(move || {
+        fs::create_dir_all(&directory)?;
+        let paths =
+            fs::read_dir(&directory)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        paths
+            .iter()
+            .filter(|path| path.extension().is_some_and(|it| it == "qcow2"))
+            .try_for_each(fs::remove_file)
+    })
+    .await
+    .map_err(Error::file(self::directory(registry, vmid)))?;
+    for key in vm.replication.state().disks.keys() {
+        bitmaps::save(vm, key, &bitmap_path(registry, vm, key)).await?;
+    }
+    write(registry, vmid, BITMAPS, &Generation { generation }).await
+}
+
+pub(super) async fn load_bitmaps(registry: &Registry, vm: &Vm, generation: u64) -> Result<(), Error> {
+    Ok(bitmaps::load(vm, generation, |key| bitmap_path(registry, vm, key)).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_state::Format;
+
+    use super::*;
+
+    #[test]
+    fn the_files_are_read_and_written_in_format_1() {
+        let text =
+            r#"{"format_version":1,"first_generation":7,"volumes":["lvm:vm-100-disk-0"],"is_replica":true}"#;
+        let owned: Owned = Format::V1.parse(VOLUMES, text.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&Format::V1.marked(&owned)).unwrap(), text);
+        let text = r#"{"format_version":1,"generation":9}"#;
+        let mark: Generation = Format::V1.parse(ALONE, text.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&Format::V1.marked(&mark)).unwrap(), text);
+    }
+}

@@ -1,0 +1,90 @@
+//! `SyncReplicaService`: the calls between the two nodes of a synchronous job.
+
+use guestd_registry::ResponseStream;
+use quorate_proto::guest::v1::{self as api, sync_replica_service_server::SyncReplicaService};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{
+    compare, inspect,
+    ops::{resize, snapshot},
+    replica, state_disks, volumes,
+};
+use crate::{Service, peer};
+
+#[quorate_service_macro::service]
+impl SyncReplicaService for Service {
+    type HashReplicaStream = ResponseStream<api::HashReplicaResponse>;
+
+    async fn prepare_replica(
+        &self,
+        request: Request<api::PrepareReplicaRequest>,
+    ) -> Result<Response<api::PrepareReplicaResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| volumes::prepare(&it, &node, body).await).await
+    }
+
+    async fn open_replica(
+        &self,
+        request: Request<api::OpenReplicaRequest>,
+    ) -> Result<Response<api::OpenReplicaResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| replica::open(&it, &node, body).await).await
+    }
+
+    async fn seal_replica(
+        &self,
+        request: Request<api::SealReplicaRequest>,
+    ) -> Result<Response<api::SealReplicaResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| replica::seal(&it, &node, body).await).await
+    }
+
+    async fn close_replica(
+        &self,
+        request: Request<api::CloseReplicaRequest>,
+    ) -> Result<Response<api::CloseReplicaResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| replica::close(&it, &node, body).await).await
+    }
+
+    async fn inspect_replica(
+        &self,
+        request: Request<api::InspectReplicaRequest>,
+    ) -> Result<Response<api::InspectReplicaResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| inspect::inspect(&it, &node, body).await).await
+    }
+
+    async fn hash_replica(
+        &self,
+        request: Request<api::HashReplicaRequest>,
+    ) -> Result<Response<Self::HashReplicaStream>, Status> {
+        let (it, caller) = (self.0.clone(), peer::caller(&request)?);
+        let hashes = async move { Ok(compare::hash_replica(&it, &caller, request.into_inner()).await?) };
+        Ok(Response::new(Box::pin(futures_util::stream::once(hashes))))
+    }
+
+    async fn resize_replica(
+        &self,
+        request: Request<api::ResizeReplicaRequest>,
+    ) -> Result<Response<api::ResizeReplicaResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| resize::resize(&it, &node, body).await).await
+    }
+
+    async fn snapshot_replica(
+        &self,
+        request: Request<api::SnapshotReplicaRequest>,
+    ) -> Result<Response<api::SnapshotReplicaResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| snapshot::snapshot(&it.registry, &node, body).await)
+            .await
+    }
+
+    async fn write_replica_state(
+        &self,
+        request: Request<Streaming<api::WriteReplicaStateRequest>>,
+    ) -> Result<Response<api::WriteReplicaStateResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| state_disks::receive(&it, &node, body).await).await
+    }
+
+    async fn remove_replica(
+        &self,
+        request: Request<api::RemoveReplicaRequest>,
+    ) -> Result<Response<api::RemoveReplicaResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| volumes::remove(&it, &node, body).await).await
+    }
+}

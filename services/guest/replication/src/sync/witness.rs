@@ -1,0 +1,256 @@
+//! The proof that no other program has written to this node's copy since its VM or its export ended.
+//!
+//! A stamp says which copy the volumes are, but a tool such as `fsck` changes them in place. The witness is taken when the
+//! last writer has exited, and removed before the next one can write, both under the export lock. Without a witness that still
+//! holds, the copies are compared.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    os::unix::fs::{FileTypeExt as _, MetadataExt as _},
+    path::{Path, PathBuf},
+};
+
+use guestd_qemu::vm::Vm;
+use guestd_registry::Registry;
+use quorate_client::Priority;
+use quorate_formats::guest::{
+    VolumeId,
+    state_disk::{self, TPM},
+};
+use quorate_types::Vmid;
+use replication_core::Record;
+use serde::{Deserialize, Serialize};
+
+use super::{driver::Driver, has_qemu, local, replica::ExportLock};
+use crate::{Error, error::warn};
+
+const FILE: &str = "witness.json";
+/// The positions of the written and the discarded sectors in a device's `stat`. Source: Linux, Documentation/block/stat.rst.
+const SECTOR_FIELDS: [usize; 2] = [6, 13];
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Witness {
+    /// By the ID of the volume.
+    volumes: BTreeMap<String, Reading>,
+}
+
+/// What the kernel reports of a file or a device.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Reading {
+    path: PathBuf,
+    /// What `changes` refers to: an inode, or one activation of a device.
+    instance: String,
+    /// Differs after each write.
+    changes: String,
+}
+
+/// Whether a volume has changed since its last writer exited, ordered from the best case to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Verdict {
+    Unchanged,
+    Unknown,
+    Written,
+}
+
+impl Reading {
+    fn of(path: &Path) -> io::Result<Self> {
+        let metadata = fs::metadata(path)?;
+        let (instance, changes) = if metadata.file_type().is_block_device() {
+            let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
+            let read = |name| fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{name}"));
+            let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+            let sectors = changed_sectors(&read("stat")?, &read("queue/iostats")?);
+            let sectors = sectors.ok_or_else(|| io::Error::other("the kernel does not count its writes"))?;
+            (format!("{}/{}", boot.trim(), read("diskseq")?.trim()), sectors)
+        } else {
+            let born =
+                metadata.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+            // The ctime is used because no program can set it, unlike the time of modification.
+            let changes = format!("{}.{:09}/{}", metadata.ctime(), metadata.ctime_nsec(), metadata.len());
+            (format!("{}-{}", metadata.ino(), born.unwrap_or_default().as_nanos()), changes)
+        };
+        Ok(Self { path: path.to_owned(), instance, changes })
+    }
+
+    /// Like [`Self::of`], after a flush: cached writes would be counted later, and a power failure would revert the time.
+    fn settled(path: &Path) -> io::Result<Self> {
+        fs::File::open(path)?.sync_all()?;
+        Self::of(path)
+    }
+
+    fn judge(&self) -> Verdict {
+        match Self::of(&self.path) {
+            Ok(now) if now == *self => Verdict::Unchanged,
+            Ok(now) if now.instance == self.instance => Verdict::Written,
+            _ => Verdict::Unknown,
+        }
+    }
+}
+
+/// `None` if the kernel keeps no statistics of the device. Some drivers count although `iostats` is off.
+fn changed_sectors(stat: &str, iostats: &str) -> Option<String> {
+    let fields: Vec<&str> = stat.split_whitespace().collect();
+    let [written, discarded] = SECTOR_FIELDS.map(|index| fields.get(index));
+    let is_counting = iostats.trim() != "0" || written.is_some_and(|sectors| *sectors != "0");
+    is_counting.then_some(format!("{}/{}", written?, discarded?))
+}
+
+/// Records the witness of these volumes. A failure is only logged, because it merely costs a comparison.
+async fn take(registry: &Registry, vmid: Vmid, ids: Vec<String>) {
+    let taken = async {
+        if local::stamp(registry, vmid).await?.is_none() {
+            return Ok(());
+        }
+        let mut volumes = BTreeMap::new();
+        for id in ids {
+            let volume: VolumeId = id.parse()?;
+            let path = registry.storages.with_plugin(&volume, |plugin, volume| plugin.locate(volume)).await?;
+            let storage = registry.storages.storage(volume.storage()).await?;
+            volumes.insert(
+                id,
+                storage.io_as(move || Reading::settled(&path).map_err(Error::file(&path))).await?,
+            );
+        }
+        local::write(registry, vmid, FILE, &Witness { volumes }).await
+    };
+    if let Err(error) = taken.await {
+        warn(vmid, &error, "cannot record the state of the replicated volumes");
+    }
+}
+
+/// Takes the witness after the export of these volumes has exited. The caller holds the export lock.
+pub(super) async fn after_export(registry: &Registry, vmid: Vmid, ids: Vec<String>) {
+    if !ids.is_empty() && !has_qemu(registry, vmid) {
+        take(registry, vmid, ids).await;
+    }
+}
+
+/// Takes the witness after a replicated VM has exited.
+pub(super) async fn after_vm(driver: &Driver, vm: &Vm) {
+    let export = driver.export().await;
+    // After a migration, the other node writes to these volumes.
+    if export.is_some() || vm.run_state().incoming.is_some() {
+        return;
+    }
+    let Ok(loaded) = driver.registry.load_vm_config(vm.vmid).await else { return };
+    // swtpm outlives QEMU, and may still write. Each start sends its state to the replica.
+    let tpm = state_disk::of(&loaded.config, TPM).ok().flatten().map(|(volume, _)| volume.to_string());
+    let ids = vm.replication.state().volumes.into_keys().filter(|id| Some(id) != tpm.as_ref());
+    take(&driver.registry, vm.vmid, ids.collect()).await;
+}
+
+/// Removes the witness, which must happen before the first write of a VM, an export or an operation.
+pub(super) async fn remove(registry: &Registry, vmid: Vmid, _export: &ExportLock<'_>) -> Result<(), Error> {
+    local::remove(registry, vmid, FILE).await
+}
+
+/// The verdict, and the volumes that it covers.
+async fn examine(registry: &Registry, vmid: Vmid) -> (Verdict, Vec<String>) {
+    let Ok(Some(Witness { volumes })) = local::read(registry, vmid, FILE).await else {
+        return (Verdict::Unknown, Vec::new());
+    };
+    let (mut verdict, ids) = (Verdict::Unchanged, volumes.keys().cloned().collect());
+    for (id, reading) in volumes {
+        let judged = async {
+            let storage = registry.storages.storage(id.parse::<VolumeId>()?.storage()).await?;
+            storage.io_as(move || Ok::<_, Error>(reading.judge())).await
+        };
+        verdict = verdict.max(judged.await.unwrap_or(Verdict::Unknown));
+    }
+    (verdict, ids)
+}
+
+/// Whether this node's idle copy is provably as its last writer has left it.
+pub(super) async fn is_unchanged(registry: &Registry, vmid: Vmid) -> bool {
+    examine(registry, vmid).await.0 == Verdict::Unchanged
+}
+
+/// Turns a foreign write into the evidence from which the record is corrected: a copy that the guest has run on last is marked
+/// as having writes of its own, and a replica loses its stamp.
+pub(super) async fn review(driver: &Driver, record: &Record, export: &ExportLock<'_>) -> Result<(), Error> {
+    let (registry, vmid) = (&driver.registry, driver.vmid);
+    if export.is_some() || has_qemu(registry, vmid) || examine(registry, vmid).await.0 != Verdict::Written {
+        return Ok(());
+    }
+    if local::copy(registry, vmid, record).await?.check(record.first_generation, record.generation).is_ok() {
+        if record.primary != registry.node && local::owned(registry, vmid, record).await?.is_replica {
+            local::remove_stamp(registry, vmid).await?;
+        } else {
+            local::mark_alone(driver, record).await?;
+        }
+        let message =
+            format!("another program has changed the copy of its disks on node '{}'", registry.node);
+        driver.announce(Priority::Warning, &message);
+    }
+    remove(registry, vmid, export).await
+}
+
+/// Runs `change`, which does the same to both copies, and renews a witness that held before.
+pub(super) async fn keep<T, E: From<Error>>(
+    driver: &Driver,
+    record: &Record,
+    change: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let (registry, vmid) = (&driver.registry, driver.vmid);
+    let export = driver.export().await;
+    review(driver, record, &export).await?;
+    let (verdict, ids) = examine(registry, vmid).await;
+    remove(registry, vmid, &export).await?;
+    drop(export);
+    let changed = change.await?;
+    let export = driver.export().await;
+    if verdict == Verdict::Unchanged && export.is_none() {
+        after_export(registry, vmid, ids).await;
+    }
+    Ok(changed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{os::unix::fs::FileExt as _, time::Duration};
+
+    use quorate_state::Format;
+
+    use super::*;
+
+    #[test]
+    fn a_write_in_place_is_found_although_the_time_of_modification_is_restored() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, other) = (directory.path().join("disk"), directory.path().join("other"));
+        fs::write(&path, [1; 512]).unwrap();
+        let reading = Reading::settled(&path).unwrap();
+        #[expect(clippy::disallowed_methods, reason = "the kernel's clock for files advances in ticks")]
+        std::thread::sleep(Duration::from_millis(20));
+        fs::read(&path).unwrap();
+        assert_eq!(reading.judge(), Verdict::Unchanged);
+
+        let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
+        let modified = file.metadata().unwrap().modified().unwrap();
+        file.write_all_at(&[2], 7).and_then(|()| file.set_modified(modified)).unwrap();
+        assert_eq!(reading.judge(), Verdict::Written);
+
+        fs::rename(&path, &other).unwrap();
+        assert_eq!(reading.judge(), Verdict::Unknown);
+        fs::write(&path, [1; 512]).unwrap();
+        assert_eq!(reading.judge(), Verdict::Unknown);
+    }
+
+    #[test]
+    fn only_writes_and_discards_change_a_device() {
+        let stat = " 1 2 3 4 5 6 700 8 9 10 11 12 13 1400 15 16 17\n";
+        assert_eq!(changed_sectors(stat, "1\n").as_deref(), Some("700/1400"));
+        assert_eq!(changed_sectors(&"0 ".repeat(17), "0\n"), None);
+        assert_eq!(changed_sectors("1 2 3", "1\n"), None);
+    }
+
+    #[test]
+    fn the_file_is_read_and_written_in_format_1() {
+        let text = concat!(
+            r#"{"format_version":1,"volumes":{"local:100/vm-100-disk-0.raw":"#,
+            r#"{"path":"/var/lib/vz/images/100/vm-100-disk-0.raw","instance":"12-34","changes":"56.000000078/512"}}}"#
+        );
+        let witness: Witness = Format::V1.parse(FILE, text.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&Format::V1.marked(&witness)).unwrap(), text);
+    }
+}

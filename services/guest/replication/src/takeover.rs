@@ -1,0 +1,78 @@
+//! Promotes this node's replica in a takeover that an operator has requested. The rules are those of HA's takeovers.
+
+use guestd_registry::Registry;
+use quorate_client::Transaction;
+use quorate_daemon::clock;
+use quorate_formats::{
+    guest::VmConfig,
+    replication::{Mode, promotion},
+};
+use quorate_types::Vmid;
+
+use crate::{
+    Error,
+    error::rejected,
+    store::{self, Read},
+};
+
+/// The result of a takeover in which the replica on this node supplies the guest's local volumes.
+pub struct Promoted {
+    /// Describes the writes that the replica lacks, if there are any.
+    pub warning: Option<String>,
+}
+
+/// Whether the guest has the record of a synchronous job, in this node's copy of the config store.
+pub async fn is_synchronous(registry: &Registry, vmid: Vmid) -> Result<bool, Error> {
+    Ok(store::sync_record(registry, vmid, Read::Local).await?.is_some())
+}
+
+/// Adds the change of the guest's record to the transaction that takes it from `owner`. `None` if no replica is involved.
+/// Call this after a linearizable read.
+pub async fn promote(
+    registry: &Registry,
+    (vmid, config): (Vmid, &VmConfig),
+    owner: &str,
+    transaction: &mut Transaction,
+) -> Result<Option<Promoted>, Error> {
+    let sync = store::sync_record(registry, vmid, Read::Local).await?;
+    let scheduled = store::scheduled_record(registry, vmid, Read::Local).await?;
+    if sync.is_none() && scheduled.is_none() {
+        return Ok(None);
+    }
+    let (selection, cluster) =
+        (store::selection(registry, vmid, config).await?, store::cluster(registry).await?);
+    let needs_replica = selection.check_within(&[].into()).is_err();
+    let (node, now) = (registry.node.as_str(), clock::now());
+    let reject = |rejection: promotion::Rejection| {
+        rejected(
+            vmid,
+            rejection.reason(),
+            format!("{rejection}; if that is impossible, see 'pvesr promote --help'"),
+        )
+    };
+    let (mode, text, version, warning) = match (sync, scheduled) {
+        (Some(stored), _) => {
+            let next = match needs_replica {
+                true => {
+                    promotion::recover(&stored.value, owner, &selection, node, cluster).map_err(reject)?
+                }
+                false => stored.value.moved_to(node, now),
+            };
+            (Mode::Sync, next.print(), stored.version, None)
+        }
+        (None, Some(stored)) if needs_replica => {
+            let mut jobs = store::jobs(registry, Read::Local).await?.value.jobs();
+            jobs.retain(|job| job.id.vmid == vmid);
+            let recovery = stored.value.recover(owner, &selection, &jobs, node).map_err(reject)?;
+            let age = recovery.age(now).as_secs();
+            let warning = format!("its replica is {age} s old; its later writes on '{owner}' are lost");
+            (Mode::Scheduled, recovery.record.print(), stored.version, Some(warning))
+        }
+        (None, Some(stored)) => {
+            (Mode::Scheduled, stored.value.taken_over(node).print(), stored.version, None)
+        }
+        (None, None) => return Ok(None),
+    };
+    store::put_record(registry, transaction, (mode, vmid), text, version).await?;
+    Ok(needs_replica.then_some(Promoted { warning }))
+}
