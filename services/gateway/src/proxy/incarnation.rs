@@ -6,23 +6,16 @@
 use http::HeaderMap;
 use quorate_client::ConfigStore;
 use quorate_formats::guest::creation::{self, Creation};
-use quorate_types::Vmid;
+use quorate_task::SeenGuests;
 
 use crate::{authz::config_of, error::Error};
 
-const HEADER: &str = "quorate-guest";
-
-fn parse(text: &str) -> Option<(Vmid, u64)> {
-    let (vmid, incarnation) = text.trim().split_once('/')?;
-    Some((Vmid::try_from(vmid.parse::<u32>().ok()?).ok()?, incarnation.parse().ok()?))
-}
+const HEADER: &str = SeenGuests::HEADER;
 
 /// Rejects a call if a guest that its header names has been deleted or replaced.
 pub(super) async fn check(store: &ConfigStore, headers: &HeaderMap) -> Result<(), Error> {
-    for value in headers.get_all(HEADER) {
-        let (vmid, expected) = value.to_str().ok().and_then(parse).ok_or_else(|| {
-            Error::invalid_field(HEADER, "expected VMID/INCARNATION, such as 100/1767225600000")
-        })?;
+    let invalid = || Error::invalid_field(HEADER, "expected VMID/INCARNATION, such as 100/1767225600000");
+    for (vmid, expected) in SeenGuests::parse(headers).ok_or_else(invalid)? {
         let (_, config) = config_of(store, vmid.get()).await?;
         // The record is written when a creation ends, so a reserved VMID still has that of the earlier guest.
         let is_reserved = config.values().eq([("lock", "create")]);

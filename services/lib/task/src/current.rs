@@ -7,7 +7,7 @@ use tokio::task::futures::TaskLocalFuture;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-use crate::{Origin, ROOT, Task};
+use crate::{Origin, ROOT, SeenGuests, Task};
 
 #[derive(Clone)]
 struct Scope {
@@ -35,9 +35,9 @@ pub fn as_user<F: Future>(user: String, future: F) -> impl Future<Output = F::Ou
     scoped(user, None, future)
 }
 
-/// Carries the current user and task into a future that is about to be spawned.
+/// Carries the current user, task and [`SeenGuests`] into a future that is about to be spawned.
 pub fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    scoped(user(), current(), future)
+    SeenGuests::current().scope(scoped(user(), current(), future))
 }
 
 /// The current task.

@@ -24,7 +24,7 @@ use tonic::{Code, Status, body::Body, metadata::MetadataMap, server::NamedServic
 use tower::Service;
 use tracing::Instrument as _;
 
-use crate::{Origin, Recorder, Spec, Task, as_user, cancelled};
+use crate::{Origin, Recorder, SeenGuests, Spec, Task, as_user, cancelled};
 
 /// Size of the prefix of a gRPC message: the compression flag and the length.
 const PREFIX: usize = 5;
@@ -121,9 +121,11 @@ fn serve(recorder: &Recorder, methods: &Arc<dyn Methods>, handler: Handler, requ
         Ok(origin) => origin,
         Err(status) => return Box::pin(std::future::ready(Ok(status.into_http()))),
     };
-    let path = request.uri().path();
+    let (path, seen) = (request.uri().path(), SeenGuests::of(request.headers()));
     let method = path.rsplit('.').next().unwrap_or_default();
-    let Some(style) = methods.style(method) else { return Box::pin(as_user(origin.user, handler(request))) };
+    let Some(style) = methods.style(method) else {
+        return Box::pin(seen.scope(as_user(origin.user, handler(request))));
+    };
     let call = Call {
         recorder: recorder.clone(),
         methods: methods.clone(),
@@ -133,7 +135,9 @@ fn serve(recorder: &Recorder, methods: &Arc<dyn Methods>, handler: Handler, requ
         user: origin.user,
         style,
     };
-    Box::pin(async move { Ok(call.start(handler, request).await.unwrap_or_else(Status::into_http)) })
+    Box::pin(
+        seen.scope(async move { Ok(call.start(handler, request).await.unwrap_or_else(Status::into_http)) }),
+    )
 }
 
 /// One call of a long method.
@@ -184,7 +188,7 @@ impl Call {
         let guard: Option<DropGuard> = is_tied.then(|| parent.clone().drop_guard());
         let (reply, response) = oneshot::channel();
         let run = self.run(Spec { parent, ..spec }, handler, request, Client::Waiting(reply));
-        tokio::spawn(run.in_current_span());
+        tokio::spawn(SeenGuests::current().scope(run).in_current_span());
         let response = response.await.map_err(|_| Status::internal("the task ended without a result"))?;
         Ok(response.map(|body| {
             // The body lives as long as the caller reads.

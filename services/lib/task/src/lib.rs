@@ -11,6 +11,7 @@
 //! | `text.rs` | what may go into a log line |
 //! | `origin.rs` | [`Origin`]: the user behind a request, and whether it waits |
 //! | `current.rs` | the user and task of the running code |
+//! | `seen.rs` | [`SeenGuests`]: the guests that its request expects to be unreplaced |
 //! | `layer.rs` | [`Recorded`]: turns the calls of a gRPC service into tasks |
 
 mod current;
@@ -18,6 +19,7 @@ mod layer;
 mod origin;
 mod record;
 mod recorder;
+mod seen;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -31,6 +33,7 @@ pub use layer::{Methods, Recorded, Style};
 pub use origin::{Origin, ROOT};
 pub use record::Record;
 pub use recorder::{ENDED, Recorder, STARTING, Spec, Task, cancelled};
+pub use seen::SeenGuests;
 pub use store::{Limits, Store};
 pub use text::line as log_line;
 pub use upid::{InvalidUpid, Upid};
