@@ -106,7 +106,9 @@ async fn start_obstacle(
     if replication.fencing.state_of(vmid).await?.is_managed {
         check_ha_starts(&replication.registry, &replication.fencing, vmid).await?;
     }
-    let starter = replication.starter.upgrade().expect("guestd outlives its replication");
+    let Some(starter) = replication.starter.upgrade() else {
+        return Ok(Some("guestd is exiting".to_owned()));
+    };
     Ok(starter.obstacle(vmid, config).await)
 }
 
