@@ -1,12 +1,13 @@
 //! Measures and trims a container's file systems, where each is mounted alone and out of the container's reach.
 
-use std::{path::PathBuf, process::Command, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use guest_core::container::IdMap;
 use guestd_host::guard;
 use guestd_volumes::blocking;
 use quorate_daemon::Root;
 use quorate_formats::guest::container::{Mount, Source};
+use quorate_program::{NO_DEADLINE, Program};
 use quorate_proto::guest::v1::FileSystemUsage;
 use quorate_types::Vmid;
 
@@ -42,19 +43,26 @@ impl FileSystems {
         storages.watch_storages(stage::storages_of(&located), blocking(move || work(&all, &mounts))).await?
     }
 
-    /// Runs a command line, whose words have no blanks, on a file system.
+    /// Runs a command line, whose words have no blanks, on a file system. A failure is its standard error, which may be empty.
     fn run(&self, line: &str, mount: &Mount) -> Result<String, String> {
-        let mut command = Command::new("env");
-        command.arg("LC_ALL=C");
-        if let Some(container) = &self.running {
-            if !container.process.is_active() {
+        let (name, arguments) = line.split_once(' ').unwrap_or((line, ""));
+        let program = match &self.running {
+            Some(container) if !container.process.is_active() => {
                 return Err("the container has stopped".to_owned());
             }
-            command.arg("nsenter").args(container.nsenter_arguments());
+            Some(container) => {
+                Program::new("nsenter", "util-linux").args(container.nsenter_arguments()).arg(name)
+            }
+            None => Program::new(name, "util-linux"),
+        };
+        let program =
+            program.args(arguments.split_whitespace()).arg(stage::volume_directory(&self.stage, &mount.key));
+        let output = program.deadline(NO_DEADLINE).output_blocking()?;
+        if output.status.success() {
+            Ok(output.stdout.trim().to_owned())
+        } else {
+            Err(output.stderr.trim().to_owned())
         }
-        stage::run(
-            command.args(line.split_whitespace()).arg(stage::volume_directory(&self.stage, &mount.key)),
-        )
     }
 
     /// The usage of one.

@@ -8,12 +8,12 @@ use std::{
     io,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
 use guest_core::container::IdMap;
 use guestd_volumes::{Node, Storages, blocking};
+use quorate_program::{NO_DEADLINE, Program};
 use quorate_types::Vmid;
 use rustix::{
     fs::CWD,
@@ -92,12 +92,15 @@ pub async fn unmount(storages: &Storages, vmid: Vmid, located: &[Located]) -> Re
 }
 
 fn detach(target: &Path) -> Result<(), String> {
-    let unmounted = stage::run(Command::new("umount").arg("--recursive").arg(target));
+    let unmounted =
+        Program::new("umount", "mount").arg("--recursive").arg(target).deadline(NO_DEADLINE).run_blocking();
     // This also detaches the copies in mount namespaces that were created meanwhile, such as those of other containers.
     match fs::remove_dir(target) {
-        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-            Err(unmounted.err().unwrap_or_else(|| error.to_string()).trim_end_matches('.').to_owned())
-        }
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Err(unmounted
+            .err()
+            .map_or_else(|| error.to_string(), String::from)
+            .trim_end_matches('.')
+            .to_owned()),
         _ => Ok(()),
     }
 }

@@ -5,7 +5,6 @@ use std::{
     fs, io,
     os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
-    process::Command,
     time::{Duration, Instant},
 };
 
@@ -14,10 +13,11 @@ use nix::{
     errno::Errno,
     sys::statfs::{FsType, NFS_SUPER_MAGIC, statfs},
 };
+use quorate_program::Program;
 use quorate_storage::sysfs;
 use quorate_types::Vmid;
 
-use crate::{error::Error, stage};
+use crate::error::Error;
 
 /// The kernel sends no notification when a loop device is detached.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -62,7 +62,7 @@ impl LoopDevice {
             | if is_read_only { guestd_loop::READ_ONLY } else { 0 }
             | if is_direct { guestd_loop::DIRECT_IO } else { 0 };
         for _ in 0..ATTACH_ATTEMPTS {
-            let path = PathBuf::from(stage::run(Command::new("losetup").arg("--find"))?);
+            let path = PathBuf::from(Program::new("losetup", "mount").arg("--find").run_blocking()?.trim());
             match configure(&path, &file, flags) {
                 Ok(open) => return Ok(Self { path, _open: open }),
                 // The device is taken, or is being detached.
@@ -212,7 +212,8 @@ mod tests {
         // The kernel detaches it without a further call.
         let file = open_image(&image, false).unwrap().file;
         test_support::wait::blocking("a free device is configured", Duration::from_secs(60), || {
-            let device = stage::run(Command::new("losetup").arg("--find")).unwrap();
+            let device =
+                Program::new("losetup", "mount").arg("--find").run_blocking().unwrap().trim().to_owned();
             configure(Path::new(&device), &file, guestd_loop::AUTOCLEAR).map(drop)
         });
         assert_released(&image).await;

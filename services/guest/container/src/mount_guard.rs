@@ -111,17 +111,14 @@ pub(crate) fn is_mounting(vmid: Vmid, directory: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        fs,
-        process::{Command, Stdio},
-    };
+    use std::{fs, process::Stdio};
 
     use guestd_host::Error as HostError;
     use quorate_daemon::clock::since_boot;
     use quorate_formats::{guest::container::Mount, ha::LocalLease};
 
     use super::*;
-    use crate::{guard::has_mount_mark, stage};
+    use crate::guard::has_mount_mark;
 
     fn vmid() -> Vmid {
         Vmid::try_from(100).unwrap()
@@ -200,19 +197,23 @@ mod tests {
         for (change, is_protected) in
             [("feature needs_recovery", false), ("ssv state 3", false), ("stats", true)]
         {
-            let mut format = Command::new("mkfs.ext4");
-            if stage::run(format.args(["-q", "-F"]).arg(&image).arg("4M")).is_err() {
+            let format = Program::new("mkfs.ext4", "e2fsprogs");
+            if format.args(["-q", "-F"]).arg(&image).arg("4M").run_blocking().is_err() {
                 return test_support::skip::not_tested("mkfs.ext4 is not on the PATH");
             }
-            stage::run(Command::new("debugfs").args(["-w", "-R", change]).arg(&image)).unwrap();
+            Program::new("debugfs", "e2fsprogs")
+                .args(["-w", "-R", change])
+                .arg(&image)
+                .run_blocking()
+                .unwrap();
             let before = fs::read(&image).unwrap();
             write_lease(&guard.root, 100);
             guard.before_mount(&rootfs(), &image).unwrap();
-            let summary = stage::run(Command::new("dumpe2fs").arg("-h").arg(&image)).unwrap();
+            let summary = Program::new("dumpe2fs", "e2fsprogs").arg("-h").arg(&image).run_blocking().unwrap();
             assert_eq!(summary.contains("MMP block number"), is_protected, "{change}");
             assert_eq!(fs::read(&image).unwrap() != before, is_protected, "{change}");
         }
         assert!(!has_mount_mark(&image).unwrap(), "its first mount would be delayed");
-        stage::run(Command::new("e2fsck").arg("-fn").arg(&image)).unwrap();
+        Program::new("e2fsck", "e2fsprogs").arg("-fn").arg(&image).run_blocking().unwrap();
     }
 }

@@ -14,7 +14,6 @@ use std::{
         unix::fs::DirBuilderExt as _,
     },
     path::{Path, PathBuf},
-    process::{Command, Stdio},
     sync::Arc,
 };
 
@@ -363,13 +362,4 @@ fn restrict(target: &Path, options: &[&str]) -> nix::Result<()> {
         flags.set(flag, options.contains(&option) || present.contains(inherited));
     }
     mount(NONE, target, NONE, flags, NONE)
-}
-
-/// Runs a short program on this thread, and returns its standard output or why it failed.
-pub fn run(command: &mut Command) -> Result<String, String> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    let output =
-        command.stdin(Stdio::null()).output().map_err(|error| format!("cannot run {program}: {error}"))?;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }

@@ -109,7 +109,6 @@ mod tests {
         fs,
         io::{Read as _, Write as _},
         os::fd::AsRawFd as _,
-        process::Command,
         time::Duration,
     };
 
@@ -159,7 +158,12 @@ mod tests {
         mount(Some("hung"), &hung, Some("fuse"), MsFlags::empty(), Some(options.as_str())).unwrap();
         let images = ["mounted.raw", "nested.raw", "attached.raw"].map(|name| root.path().join(name));
         for image in &images {
-            stage::run(Command::new("mkfs.ext4").arg("-q").arg(image).arg("4M")).unwrap();
+            quorate_program::Program::new("mkfs.ext4", "e2fsprogs")
+                .arg("-q")
+                .arg(image)
+                .arg("4M")
+                .run_blocking()
+                .unwrap();
         }
         let located = [
             ("rootfs", "local:100/vm-100-disk-0.raw", images[0].clone()),
