@@ -80,10 +80,6 @@ impl Anchors {
         self.0.iter().map(|anchor| &anchor.epochs).filter(|excerpt| !excerpt.starts().is_empty())
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         out.put_count(self.0.len());
         for anchor in &self.0 {
@@ -94,12 +90,10 @@ impl Anchors {
     }
 
     pub(crate) fn decode(reader: &mut Reader) -> Result<Self, WireError> {
-        let count = reader.count("anchors", ANCHOR_BYTES_MIN, ANCHORS_MAX)?;
-        let mut anchors = Vec::with_capacity(count);
-        for _ in 0..count {
-            anchors.push(Anchor { node: reader.node()?, version: reader.u64()?, epochs: epochs(reader)? });
-        }
-        Ok(Self(anchors))
+        let anchor = |reader: &mut Reader| {
+            Ok(Anchor { node: reader.node()?, version: reader.u64()?, epochs: epochs(reader)? })
+        };
+        reader.list("anchors", ANCHOR_BYTES_MIN, ANCHORS_MAX, anchor).map(Self)
     }
 }
 

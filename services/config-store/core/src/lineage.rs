@@ -17,14 +17,8 @@ use crate::{
     wire::{Put, Reader, WireError},
 };
 
-/// The first byte of an encoded lineage. Later formats may only append fields.
-const FORMAT: u8 = 1;
-/// The format of a lineage with a `local_edit`, which is appended to the stored record or the report.
-const FORMAT_WITH_EDIT: u8 = 2;
-/// The format of a lineage with anchors and an origin, which follow the optional `local_edit`.
-const FORMAT_WITH_ANCHORS: u8 = 3;
-/// The format of a lineage with earlier overrides, which follow the origin.
-const FORMAT_WITH_OVERRIDES: u8 = 4;
+/// The first byte of an encoded lineage. Each format appends fields to the one before it, and earlier ones are only read.
+const FORMAT: u8 = 4;
 /// Beyond this, the oldest are dropped. The lineage is stored with every batch.
 const EARLIER_OVERRIDES_MAX: usize = 32;
 /// Key of the lineage in [`Space::Meta`](crate::Space::Meta). Releases up to 0.2.0 ignore it.
@@ -112,12 +106,7 @@ impl Lineage {
     }
 
     /// The lineage of an epoch that begins at `version`, given the participants' reports.
-    pub(crate) fn begin<'a>(
-        mut self,
-        epoch: Epoch,
-        version: u64,
-        reports: impl Iterator<Item = &'a Report>,
-    ) -> Self {
+    fn begin<'a>(mut self, epoch: Epoch, version: u64, reports: impl Iterator<Item = &'a Report>) -> Self {
         let overriding = reports.filter(|report| !report.overridden.is_empty());
         let Some(report) = overriding.max_by_key(|report| report.asserts_override) else {
             self.given_up.clear();
@@ -137,7 +126,7 @@ impl Lineage {
     ///
     /// An override that continues with the same edit is not recorded again unless this round gives up nodes. A node that merely
     /// went offline would otherwise rank as given up. A [`REMOTE_EDIT`] counts only if no other report explains the quorum.
-    pub(crate) fn with_local_override<'a>(
+    fn with_local_override<'a>(
         mut self,
         epoch: Epoch,
         version: u64,
@@ -220,19 +209,9 @@ impl Lineage {
         lineage
     }
 
-    /// The lowest format that holds this lineage.
-    fn format(&self) -> u8 {
-        match (self.anchors.is_empty() && self.origin.is_none(), self.local_edit) {
-            _ if !self.earlier_overrides.is_empty() => FORMAT_WITH_OVERRIDES,
-            (true, None) => FORMAT,
-            (true, Some(_)) => FORMAT_WITH_EDIT,
-            (false, _) => FORMAT_WITH_ANCHORS,
-        }
-    }
-
     fn encode(&self) -> BytesMut {
         let mut out = BytesMut::with_capacity(96);
-        out.put_u8(self.format());
+        out.put_u8(FORMAT);
         for number in [self.version, self.committed, self.user_changes, self.last_user_change] {
             out.put_u64_le(number);
         }
@@ -241,27 +220,22 @@ impl Lineage {
         out
     }
 
+    /// Writes the fields that formats 2 to 4 have added. They follow the fields of the stored record or of the report.
     fn encode_appended(&self, out: &mut BytesMut) {
-        if self.format() >= FORMAT_WITH_EDIT {
-            put_optional(out, self.local_edit);
-        }
-        if self.format() >= FORMAT_WITH_ANCHORS {
-            self.anchors.encode(out);
-            put_optional(out, self.origin.map(|(version, _)| version));
-            if let Some((_, digest)) = self.origin {
-                out.put_u64_le(digest);
-            }
-        }
-        if self.format() >= FORMAT_WITH_OVERRIDES {
-            out.put_count(self.earlier_overrides.len());
-            self.earlier_overrides.iter().for_each(|value| put_override(out, *value));
-        }
+        out.put_optional(self.local_edit, BytesMut::put_u64_le);
+        self.anchors.encode(out);
+        out.put_optional(self.origin, |out, (version, digest)| {
+            out.put_u64_le(version);
+            out.put_u64_le(digest);
+        });
+        out.put_count(self.earlier_overrides.len());
+        self.earlier_overrides.iter().for_each(|value| put_override(out, *value));
     }
 
     /// Reads the fields of format 1, and returns them with the format.
     fn decode(reader: &mut Reader) -> Result<(Self, u8), WireError> {
         let format = reader.u8()?;
-        if format < FORMAT {
+        if format == 0 {
             return Err(WireError::Unknown { what: "lineage format", value: format.into() });
         }
         let lineage = Self {
@@ -271,54 +245,36 @@ impl Lineage {
             last_user_change: reader.u64()?,
             last_override: read_override(reader)?,
             given_up: reader.nodes(NODES_MAX)?.into_iter().collect(),
-            local_edit: None,
-            anchors: Anchors::default(),
-            origin: None,
-            earlier_overrides: Vec::new(),
+            ..Self::default()
         };
         Ok((lineage, format))
     }
 
     fn decode_appended(&mut self, format: u8, reader: &mut Reader) -> Result<(), WireError> {
-        if format >= FORMAT_WITH_EDIT {
-            self.local_edit = read_optional(reader, "local edit")?;
+        if format >= 2 {
+            self.local_edit = reader.optional("local edit", Reader::u64)?;
         }
-        if format >= FORMAT_WITH_ANCHORS {
+        if format >= 3 {
             self.anchors = Anchors::decode(reader)?;
-            if let Some(version) = read_optional(reader, "origin")? {
-                self.origin = Some((version, reader.u64()?));
-            }
+            self.origin = reader.optional("origin", |reader| Ok((reader.u64()?, reader.u64()?)))?;
         }
-        if format >= FORMAT_WITH_OVERRIDES {
-            for _ in 0..reader.count("earlier overrides", 1, EARLIER_OVERRIDES_MAX)? {
-                self.earlier_overrides.push(read_override(reader)?);
-            }
+        if format >= 4 {
+            self.earlier_overrides =
+                reader.list("earlier overrides", 1, EARLIER_OVERRIDES_MAX, read_override)?;
         }
         Ok(())
     }
 }
 
 fn put_override(out: &mut BytesMut, value: Option<(Epoch, u64)>) {
-    out.put_u8(value.is_some().into());
-    if let Some((epoch, version)) = value {
+    out.put_optional(value, |out, (epoch, version)| {
         out.put_epoch(epoch);
         out.put_u64_le(version);
-    }
+    });
 }
 
 fn read_override(reader: &mut Reader) -> Result<Option<(Epoch, u64)>, WireError> {
-    reader.flag("override")?.then(|| Ok((reader.epoch()?, reader.u64()?))).transpose()
-}
-
-fn put_optional(out: &mut BytesMut, number: Option<u64>) {
-    out.put_u8(number.is_some().into());
-    if let Some(number) = number {
-        out.put_u64_le(number);
-    }
-}
-
-fn read_optional(reader: &mut Reader, what: &'static str) -> Result<Option<u64>, WireError> {
-    reader.flag(what)?.then(|| reader.u64()).transpose()
+    reader.optional("override", |reader| Ok((reader.epoch()?, reader.u64()?)))
 }
 
 /// The second part of a [`MemberState`](crate::MemberState).
@@ -360,7 +316,7 @@ impl Report {
         );
         if has_conf {
             out.put_u64_le(self.conf_version);
-            put_optional(&mut out, self.edit_digest);
+            out.put_optional(self.edit_digest, BytesMut::put_u64_le);
         }
         self.lineage.encode_appended(&mut out);
         out.freeze()
@@ -373,7 +329,7 @@ impl Report {
         let (asserts_override, flags) = (reader.flag("gives up")?, reader.u8()?);
         let (conf_version, edit_digest) = match flags & HAS_CONF {
             0 => (0, None),
-            _ => (reader.u64()?, read_optional(&mut reader, "overrides corosync.conf")?),
+            _ => (reader.u64()?, reader.optional("overrides corosync.conf", Reader::u64)?),
         };
         lineage.decode_appended(format, &mut reader)?;
         Ok(Self {
@@ -420,18 +376,27 @@ mod tests {
         }
     }
 
+    /// Checks that a fixture has this lineage, and that the lineage is stored and reported in the current format without a loss.
+    fn assert_is_read_and_rewritten(fixture: &'static [u8], lineage: Lineage) {
+        let load = |stored| Lineage::load(Some(stored), epoch(12), &Log::new(90, [0; 32]));
+        assert_eq!(load(fixture.into()), lineage);
+        let stored = lineage.to_stored(epoch(12));
+        assert_eq!(stored[0], FORMAT);
+        assert!(stored[1..].starts_with(&fixture[1..]), "a later format only appends fields");
+        assert_eq!(load(stored), lineage);
+
+        let report = Report { lineage, ..Report::default() };
+        assert_eq!(Report::decode(report.encode()), Ok(report));
+    }
+
     #[test]
-    fn format_1_is_read_and_written() {
-        assert_eq!(Lineage::load(Some(FORMAT_1.into()), epoch(12), &Log::new(90, [0; 32])), sample());
-        assert_eq!(sample().to_stored(epoch(12)), FORMAT_1);
+    fn format_1_is_read() {
+        assert_is_read_and_rewritten(FORMAT_1, sample());
     }
 
     #[test]
     fn format_2_appends_the_local_edit() {
-        let lineage = Lineage { local_edit: Some(77), ..sample() };
-        assert_eq!(Lineage::load(Some(FORMAT_2.into()), epoch(12), &Log::new(90, [0; 32])), lineage);
-        assert_eq!(lineage.to_stored(epoch(12)), FORMAT_2);
-        assert!(FORMAT_2[1..].starts_with(&FORMAT_1[1..]));
+        assert_is_read_and_rewritten(FORMAT_2, Lineage { local_edit: Some(77), ..sample() });
     }
 
     #[test]
@@ -441,20 +406,23 @@ mod tests {
         for (id, version) in [(2, 1), (1, 90)] {
             lineage.anchors.begin(&table, version, &[node(id)].into(), &[node(id)]);
         }
-        assert_eq!(Lineage::load(Some(FORMAT_3.into()), epoch(12), &Log::new(90, [0; 32])), lineage);
-        assert_eq!(lineage.to_stored(epoch(12)), FORMAT_3);
-        assert!(FORMAT_3[1..].starts_with(&FORMAT_1[1..]));
-
-        let report = Report { lineage, ..Report::default() };
-        assert_eq!(Report::decode(report.encode()), Ok(report));
+        assert_is_read_and_rewritten(FORMAT_3, lineage);
     }
 
     #[test]
-    fn format_4_appends_the_earlier_overrides() {
+    fn format_4_appends_the_earlier_overrides_and_is_written() {
         let lineage = Lineage { earlier_overrides: vec![None, Some((epoch(4), 30))], ..sample() };
-        assert_eq!(Lineage::load(Some(FORMAT_4.into()), epoch(12), &Log::new(90, [0; 32])), lineage);
         assert_eq!(lineage.to_stored(epoch(12)), FORMAT_4);
-        assert!(FORMAT_4[1..].starts_with(&FORMAT_1[1..]));
+        assert_is_read_and_rewritten(FORMAT_4, lineage);
+    }
+
+    /// Release 0.2.1 reports a lineage in the lowest format that holds it, which is usually 3.
+    #[test]
+    fn a_report_in_format_3_is_read() {
+        let report = Report { lineage: Lineage { origin: Some((1, 77)), ..sample() }, ..Report::default() };
+        let current = report.encode();
+        let without_earlier_overrides = [&[3], &current[1..current.len() - 4]].concat();
+        assert_eq!(Report::decode(without_earlier_overrides.into()), Ok(report));
     }
 
     #[test]

@@ -134,6 +134,26 @@ impl Reader {
         Ok(length)
     }
 
+    /// A [count](Self::count), and that many items.
+    pub(crate) fn list<T>(
+        &mut self,
+        what: &'static str,
+        item: usize,
+        max: usize,
+        read: impl Fn(&mut Self) -> Result<T, WireError>,
+    ) -> Result<Vec<T>, WireError> {
+        (0..self.count(what, item, max)?).map(|_| read(self)).collect()
+    }
+
+    /// A flag, and a value if the flag is set.
+    pub(crate) fn optional<T>(
+        &mut self,
+        what: &'static str,
+        read: impl FnOnce(&mut Self) -> Result<T, WireError>,
+    ) -> Result<Option<T>, WireError> {
+        self.flag(what)?.then(|| read(self)).transpose()
+    }
+
     pub(crate) fn text(&mut self, what: &'static str) -> Result<String, WireError> {
         String::from_utf8(self.short()?.to_vec()).map_err(|_| WireError::NotText { what })
     }
@@ -147,8 +167,7 @@ impl Reader {
     }
 
     pub(crate) fn nodes(&mut self, max: usize) -> Result<Vec<NodeId>, WireError> {
-        let count = self.count("node list", 4, max)?;
-        (0..count).map(|_| self.node()).collect()
+        self.list("node list", 4, max, Self::node)
     }
 
     pub(crate) fn ring(&mut self) -> Result<RingId, WireError> {
@@ -214,6 +233,14 @@ pub(crate) trait Put: BufMut {
         self.put_u64_le(epoch.seq);
         self.put_u32_le(epoch.rep);
         self.put_u32_le(epoch.round);
+    }
+
+    /// A flag, and the value if there is one.
+    fn put_optional<T>(&mut self, value: Option<T>, put: impl FnOnce(&mut Self, T)) {
+        self.put_u8(value.is_some().into());
+        if let Some(value) = value {
+            put(self, value);
+        }
     }
 }
 
