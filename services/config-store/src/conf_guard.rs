@@ -77,8 +77,7 @@ pub(crate) fn check(
 ) -> Result<(), ConfRejection> {
     let is_conf = |path: &ConfigPath| path.as_str() == COROSYNC_CONF;
     let in_cluster = identity.node.is_some();
-    let conf: ConfigPath = COROSYNC_CONF.parse().expect("a plain name is a path");
-    let present = tree.get(&conf);
+    let present = tree.lookup(COROSYNC_CONF);
     match operation {
         Operation::Transaction(_) => check_transaction(operation, tree, identity, name),
         Operation::Put { path, expect, content } if is_conf(path) => {
@@ -138,7 +137,7 @@ pub(crate) fn is_being_renamed_to(tree: &Tree, name: &str) -> bool {
 }
 
 fn has_node_file(tree: &Tree, node: &str, file: &str) -> bool {
-    format!("nodes/{node}/{file}").parse::<ConfigPath>().is_ok_and(|path| tree.get(&path).is_some())
+    tree.lookup(&format!("nodes/{node}/{file}")).is_some()
 }
 
 /// A node that has a certificate gets another name only through `pvecm rename`.

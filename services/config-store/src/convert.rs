@@ -114,8 +114,7 @@ pub(crate) fn matches_prefix(change: &Change, prefix: &ConfigPath) -> bool {
 
 /// Whether a path is the prefix or is below it.
 pub(crate) fn is_below(path: &ConfigPath, prefix: &ConfigPath) -> bool {
-    let rest = path.as_str().strip_prefix(prefix.as_str());
-    prefix.is_root() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    prefix.is_root() || quorate_formats::paths::is_below(path.as_str(), prefix.as_str())
 }
 
 /// The replica state as reported to clients.

@@ -338,7 +338,7 @@ impl Driver {
             }
             GroupInput::Batch(events) => {
                 for event in events {
-                    let Some(input) = group_events::decode(event).map(Input::from) else { continue };
+                    let Some(input) = group_events::decode(event) else { continue };
                     if let Input::Members { ring, .. } = &input {
                         self.ring = *ring;
                     }
@@ -497,9 +497,8 @@ impl Driver {
     /// A node with neither a local nor a stored corosync.conf has permanently left its cluster. While either exists, it may
     /// rejoin, and must keep its promised epoch.
     fn detect_separation(&mut self) {
-        let conf: ConfigPath = COROSYNC_CONF.parse().expect("a plain name is a path");
         let is_standalone = self.identity.node.is_none() && !self.parts.identities.is_local_mode();
-        if is_standalone && self.replica.tree().get(&conf).is_none() {
+        if is_standalone && self.replica.tree().lookup(COROSYNC_CONF).is_none() {
             self.feed(Input::Separated);
         }
     }
@@ -716,14 +715,9 @@ impl Driver {
     }
 
     fn offer_conf(&self, tree: &Tree) {
-        let path: ConfigPath = COROSYNC_CONF.parse().expect("a plain name is a path");
-        let key: ConfigPath = RING_KEY_PATH.parse().expect("a constant path is valid");
-        let content = |path| tree.get(path).map(|entry| entry.content().clone());
-        let device: ConfigPath = DEVICE_CREDENTIALS_PATH.parse().expect("a constant path is valid");
-        let offered = content(&path).map(|conf| {
-            let (key, device) = (content(&key), content(&device));
-            OfferedConf { conf, key, device }
-        });
+        let content = |path| tree.lookup(path).map(|entry| entry.content().clone());
+        let (key, device) = (content(RING_KEY_PATH), content(DEVICE_CREDENTIALS_PATH));
+        let offered = content(COROSYNC_CONF).map(|conf| OfferedConf { conf, key, device });
         self.parts.conf.send_if_modified(|known| {
             let changed = *known != offered;
             *known = offered;

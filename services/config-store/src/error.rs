@@ -182,60 +182,38 @@ impl Error {
         matches!(self, Self::Request { error, .. } if **error == RequestError::OutcomeUnknown)
     }
 
-    /// The reason that clients see and may rely on.
-    #[must_use]
-    pub fn reason(&self) -> Reason {
+    /// The gRPC code, and the reason that clients see and may rely on.
+    fn classify(&self) -> (Code, Reason) {
+        use Code::{FailedPrecondition, Internal, InvalidArgument, NotFound, OutOfRange, Unavailable};
         match self {
-            Self::Store(_) | Self::Thread(_) | Self::ReadDiscardedRenewal { .. } => Reason::StoreFailed,
-            Self::ReadConf { .. } | Self::Conf { .. } => Reason::ConfigInvalid,
-            Self::ConfRejected(_) | Self::ConfNotRunnable(_) => Reason::ConfigurationInvalid,
-            Self::FirewallRejected(_) => Reason::FirewallEditInvalid,
-            Self::StoreDirectory { .. } => Reason::TreeNotSetAside,
-            Self::Stopped => Reason::Stopped,
-            Self::Path { .. } | Self::Shadowed { .. } => Reason::PathInvalid,
-            Self::Private { .. } => Reason::Private,
-            Self::OperatorOnly { .. } => Reason::OperatorOnly,
-            Self::Entry(error) => operation_reason(error),
-            Self::RequestId(_) => Reason::RequestIdInvalid,
-            Self::Time(_) => Reason::TimeInvalid,
-            Self::Transaction(_) | Self::TransactionOperation { .. } => Reason::TransactionInvalid,
-            Self::NoHistory { .. } => Reason::HistoryNotFound,
-            Self::VersionNotKept { .. } => Reason::VersionNotKept,
-            Self::NoConflict { .. } => Reason::ConflictNotFound,
-            Self::Blank => Reason::NotSynchronised,
-            Self::SnapshotRequest(_) => Reason::ReplicationRequestInvalid,
-            Self::PageToken => Reason::PageTokenInvalid,
-            Self::Request { error, .. } => request_reason(error),
-            Self::Compacted { .. } => Reason::Compacted,
-            Self::SlowReader => Reason::SlowReader,
-        }
-    }
-
-    fn code(&self) -> Code {
-        match self {
-            Self::Store(_)
-            | Self::Thread(_)
-            | Self::StoreDirectory { .. }
-            | Self::ReadDiscardedRenewal { .. } => Code::Internal,
-            Self::ReadConf { .. } | Self::Conf { .. } | Self::ConfRejected(_) | Self::ConfNotRunnable(_) => {
-                Code::FailedPrecondition
+            Self::Store(_) | Self::Thread(_) | Self::ReadDiscardedRenewal { .. } => {
+                (Internal, Reason::StoreFailed)
             }
-            Self::FirewallRejected(_) => Code::InvalidArgument,
-            Self::Stopped | Self::Blank => Code::Unavailable,
-            Self::Private { .. } | Self::OperatorOnly { .. } => Code::PermissionDenied,
-            Self::Path { .. }
-            | Self::Shadowed { .. }
-            | Self::RequestId(_)
-            | Self::Time(_)
-            | Self::Transaction(_)
-            | Self::TransactionOperation { .. }
-            | Self::SnapshotRequest(_)
-            | Self::PageToken => Code::InvalidArgument,
-            Self::Entry(error) => operation_code(error),
-            Self::Request { error, .. } => request_code(error),
-            Self::NoHistory { .. } | Self::NoConflict { .. } => Code::NotFound,
-            Self::Compacted { .. } | Self::VersionNotKept { .. } => Code::OutOfRange,
-            Self::SlowReader => Code::ResourceExhausted,
+            Self::ReadConf { .. } | Self::Conf { .. } => (FailedPrecondition, Reason::ConfigInvalid),
+            Self::ConfRejected(_) | Self::ConfNotRunnable(_) => {
+                (FailedPrecondition, Reason::ConfigurationInvalid)
+            }
+            Self::FirewallRejected(_) => (InvalidArgument, Reason::FirewallEditInvalid),
+            Self::StoreDirectory { .. } => (Internal, Reason::TreeNotSetAside),
+            Self::Stopped => (Unavailable, Reason::Stopped),
+            Self::Path { .. } | Self::Shadowed { .. } => (InvalidArgument, Reason::PathInvalid),
+            Self::Private { .. } => (Code::PermissionDenied, Reason::Private),
+            Self::OperatorOnly { .. } => (Code::PermissionDenied, Reason::OperatorOnly),
+            Self::Entry(error) => classify_operation(error),
+            Self::RequestId(_) => (InvalidArgument, Reason::RequestIdInvalid),
+            Self::Time(_) => (InvalidArgument, Reason::TimeInvalid),
+            Self::Transaction(_) | Self::TransactionOperation { .. } => {
+                (InvalidArgument, Reason::TransactionInvalid)
+            }
+            Self::NoHistory { .. } => (NotFound, Reason::HistoryNotFound),
+            Self::VersionNotKept { .. } => (OutOfRange, Reason::VersionNotKept),
+            Self::NoConflict { .. } => (NotFound, Reason::ConflictNotFound),
+            Self::Blank => (Unavailable, Reason::NotSynchronised),
+            Self::SnapshotRequest(_) => (InvalidArgument, Reason::ReplicationRequestInvalid),
+            Self::PageToken => (InvalidArgument, Reason::PageTokenInvalid),
+            Self::Request { error, .. } => classify_request(error),
+            Self::Compacted { .. } => (OutOfRange, Reason::Compacted),
+            Self::SlowReader => (Code::ResourceExhausted, Reason::SlowReader),
         }
     }
 
@@ -253,68 +231,41 @@ impl Error {
     }
 }
 
-fn operation_reason(error: &OperationError) -> Reason {
+fn classify_operation(error: &OperationError) -> (Code, Reason) {
     match error {
-        OperationError::NotFound { .. } => Reason::NotFound,
-        OperationError::AlreadyExists { .. } => Reason::AlreadyExists,
-        OperationError::NotADirectory { .. } => Reason::NotADirectory,
-        OperationError::IsADirectory { .. } => Reason::IsADirectory,
-        OperationError::NotEmpty { .. } => Reason::NotEmpty,
-        OperationError::IntoItself { .. } => Reason::IntoItself,
-        OperationError::IsRoot => Reason::IsRoot,
-        OperationError::Changed { .. } => Reason::VersionMismatch,
-        OperationError::FileTooLarge { .. } => Reason::FileTooLarge,
-        OperationError::TreeFull { .. } => Reason::TreeFull,
-        OperationError::TooManyEntries { .. } => Reason::TooManyEntries,
-        OperationError::Limits(_) => Reason::LimitsInvalid,
-        OperationError::GuestExists { .. } => Reason::GuestExists,
-        OperationError::LockHeld { .. } => Reason::LockHeld,
-        OperationError::InTransaction { source, .. } => operation_reason(source),
+        OperationError::NotFound { .. } => (Code::NotFound, Reason::NotFound),
+        OperationError::AlreadyExists { .. } => (Code::AlreadyExists, Reason::AlreadyExists),
+        OperationError::NotADirectory { .. } => (Code::FailedPrecondition, Reason::NotADirectory),
+        OperationError::IsADirectory { .. } => (Code::FailedPrecondition, Reason::IsADirectory),
+        OperationError::NotEmpty { .. } => (Code::FailedPrecondition, Reason::NotEmpty),
+        OperationError::IntoItself { .. } => (Code::InvalidArgument, Reason::IntoItself),
+        OperationError::IsRoot => (Code::InvalidArgument, Reason::IsRoot),
+        OperationError::Changed { .. } => (Code::Aborted, Reason::VersionMismatch),
+        OperationError::FileTooLarge { .. } => (Code::ResourceExhausted, Reason::FileTooLarge),
+        OperationError::TreeFull { .. } => (Code::ResourceExhausted, Reason::TreeFull),
+        OperationError::TooManyEntries { .. } => (Code::ResourceExhausted, Reason::TooManyEntries),
+        OperationError::Limits(_) => (Code::InvalidArgument, Reason::LimitsInvalid),
+        OperationError::GuestExists { .. } => (Code::AlreadyExists, Reason::GuestExists),
+        OperationError::LockHeld { .. } => (Code::Aborted, Reason::LockHeld),
+        OperationError::InTransaction { source, .. } => classify_operation(source),
     }
 }
 
-fn operation_code(error: &OperationError) -> Code {
+fn classify_request(error: &RequestError) -> (Code, Reason) {
     match error {
-        OperationError::NotFound { .. } => Code::NotFound,
-        OperationError::AlreadyExists { .. } | OperationError::GuestExists { .. } => Code::AlreadyExists,
-        OperationError::NotADirectory { .. }
-        | OperationError::IsADirectory { .. }
-        | OperationError::NotEmpty { .. } => Code::FailedPrecondition,
-        OperationError::IntoItself { .. } | OperationError::IsRoot => Code::InvalidArgument,
-        OperationError::Changed { .. } | OperationError::LockHeld { .. } => Code::Aborted,
-        OperationError::FileTooLarge { .. }
-        | OperationError::TreeFull { .. }
-        | OperationError::TooManyEntries { .. } => Code::ResourceExhausted,
-        OperationError::Limits(_) => Code::InvalidArgument,
-        OperationError::InTransaction { source, .. } => operation_code(source),
-    }
-}
-
-fn request_reason(error: &RequestError) -> Reason {
-    match error {
-        RequestError::NotQuorate(_) => Reason::NotQuorate,
-        RequestError::Rejected(error) => operation_reason(error),
-        RequestError::OutcomeUnknown => Reason::OutcomeUnknown,
-        RequestError::DeadlineExceeded => Reason::Synchronising,
-        RequestError::Overloaded => Reason::Overloaded,
-        RequestError::StoreFailed => Reason::StoreFailed,
-    }
-}
-
-fn request_code(error: &RequestError) -> Code {
-    match error {
-        RequestError::NotQuorate(_) => Code::FailedPrecondition,
-        RequestError::Rejected(error) => operation_code(error),
-        RequestError::OutcomeUnknown => Code::Unknown,
-        RequestError::DeadlineExceeded => Code::DeadlineExceeded,
-        RequestError::Overloaded => Code::ResourceExhausted,
-        RequestError::StoreFailed => Code::Internal,
+        RequestError::NotQuorate(_) => (Code::FailedPrecondition, Reason::NotQuorate),
+        RequestError::Rejected(error) => classify_operation(error),
+        RequestError::OutcomeUnknown => (Code::Unknown, Reason::OutcomeUnknown),
+        RequestError::DeadlineExceeded => (Code::DeadlineExceeded, Reason::Synchronising),
+        RequestError::Overloaded => (Code::ResourceExhausted, Reason::Overloaded),
+        RequestError::StoreFailed => (Code::Internal, Reason::StoreFailed),
     }
 }
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
-        status::error(error.code(), error.reason(), chain(&error), error.metadata())
+        let (code, reason) = error.classify();
+        status::error(code, reason, chain(&error), error.metadata())
     }
 }
 

@@ -52,8 +52,7 @@ impl HistoryGrpc {
     }
 
     fn header(&self, tree: &Tree) -> backup::Header {
-        let conf: ConfigPath = COROSYNC_CONF.parse().expect("a plain name is a path");
-        let conf = tree.get(&conf).and_then(|entry| std::str::from_utf8(entry.content()).ok());
+        let conf = tree.lookup(COROSYNC_CONF).and_then(|entry| std::str::from_utf8(entry.content()).ok());
         let cluster = conf.and_then(|conf| ClusterConf::parse(conf).ok()).map(|conf| conf.totem.cluster_name);
         backup::Header {
             cluster: cluster.unwrap_or_default(),

@@ -20,7 +20,7 @@ use std::{
 use bytes::Bytes;
 use config_store_core::{
     Batch, ConflictHeader, ConflictItem, Image, KeptContent, LoadError, Loader, META_FORMAT, META_KEY, Space,
-    Write, conflict_key, conflict_removal, content_key, sha256,
+    Write, conflict_key, content_key, sha256,
 };
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Direction, ErrorKind, IteratorMode, Options,
@@ -445,20 +445,16 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`], [`StoreError::Write`].
     pub fn drop_conflict(&self, number: u64) -> Result<Option<u64>, StoreError> {
-        let (mut keys, mut entries) = (Vec::new(), 0);
+        let (mut writes, mut entries) = (Vec::new(), 0);
         for item in self.conflict_keys(number, 0) {
             let (key, value) = item?;
-            let item = ConflictItem::decode(value);
-            entries += u64::from(!matches!(
-                item,
-                Ok(ConflictItem::Header(_) | ConflictItem::Record(_) | ConflictItem::Harmless)
-            ));
-            keys.push(key);
+            entries += u64::from(is_entry(value));
+            writes.push(Write { space: Space::Conflict, key, value: None });
         }
-        if keys.is_empty() {
+        if writes.is_empty() {
             return Ok(None);
         }
-        self.write(&Batch { id: 0, writes: conflict_removal(keys) })?;
+        self.write(&Batch { id: 0, writes })?;
         Ok(Some(entries))
     }
 
@@ -490,16 +486,9 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn conflict_entries(&self) -> Result<u64, StoreError> {
-        let mut count = 0;
-        for item in self.db.iterator_cf(self.family(Space::Conflict), IteratorMode::Start) {
-            let (_, value) = item.map_err(|source| self.read_error(source))?;
-            let item = ConflictItem::decode(Bytes::from(value));
-            if !matches!(item, Ok(ConflictItem::Header(_) | ConflictItem::Record(_) | ConflictItem::Harmless))
-            {
-                count += 1;
-            }
-        }
-        Ok(count)
+        let items = self.db.iterator_cf(self.family(Space::Conflict), IteratorMode::Start);
+        let counts = items.map(|item| item.map(|(_, value)| u64::from(is_entry(value.into()))));
+        counts.sum::<Result<_, _>>().map_err(|source| self.read_error(source))
     }
 
     fn family(&self, space: Space) -> &ColumnFamily {
@@ -518,6 +507,11 @@ fn last_synced(store: &Path) -> Result<Option<u64>, StoreError> {
     let (Some(number), Some(check)) = (bytes.first_chunk(), bytes.last_chunk()) else { return Ok(None) };
     let number = u64::from_le_bytes(*number);
     Ok((number == !u64::from_le_bytes(*check)).then_some(number))
+}
+
+/// Whether an item of a conflict copy counts as an entry. An unreadable one does, because it may have been one.
+fn is_entry(value: Bytes) -> bool {
+    matches!(ConflictItem::decode(value), Ok(ConflictItem::Entry { .. }) | Err(_))
 }
 
 /// The index in the key of an item of a conflict copy.

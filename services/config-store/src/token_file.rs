@@ -11,8 +11,7 @@ pub(crate) fn verify(tree: &Tree, user: &str, secret: &str) -> Result<(), QueryE
     if !is_word(user) || !is_word(secret) {
         return Err(QueryError::TokenInvalid);
     }
-    let path: ConfigPath = TOKEN_CFG.parse().expect("a constant path is valid");
-    let content = tree.get(&path).map(|entry| entry.content().clone()).unwrap_or_default();
+    let content = tree.lookup(TOKEN_CFG).map(|entry| entry.content().clone()).unwrap_or_default();
     if tokens::contains(&content, user, secret) { Ok(()) } else { Err(QueryError::TokenUnknown) }
 }
 

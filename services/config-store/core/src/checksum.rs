@@ -14,10 +14,7 @@ impl Checksum {
     pub(crate) fn add(&mut self, hash: &[u8; 32]) {
         let mut carry = false;
         for (limb, addend) in self.0.iter_mut().zip(limbs(hash)) {
-            let (sum, first) = limb.overflowing_add(addend);
-            let (sum, second) = sum.overflowing_add(carry.into());
-            *limb = sum;
-            carry = first || second;
+            (*limb, carry) = limb.carrying_add(addend, carry);
         }
     }
 
@@ -25,10 +22,7 @@ impl Checksum {
     pub(crate) fn subtract(&mut self, hash: &[u8; 32]) {
         let mut borrow = false;
         for (limb, subtrahend) in self.0.iter_mut().zip(limbs(hash)) {
-            let (difference, first) = limb.overflowing_sub(subtrahend);
-            let (difference, second) = difference.overflowing_sub(borrow.into());
-            *limb = difference;
-            borrow = first || second;
+            (*limb, borrow) = limb.borrowing_sub(subtrahend, borrow);
         }
     }
 

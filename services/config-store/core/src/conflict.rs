@@ -15,7 +15,7 @@ pub use self::{
     undone::UndoneChanges,
 };
 use crate::{
-    batch::{BatchBuilder, Space, Write},
+    batch::{BatchBuilder, Space},
     entry::Entry,
     epoch::Epoch,
     log::{Change, ChangeKind, Log, Record},
@@ -119,12 +119,6 @@ pub fn conflict_key(number: u64, index: u32) -> Bytes {
     key.put_u64(number);
     key.put_u32(index);
     key.freeze()
-}
-
-/// The writes that delete a conflict copy with these keys.
-pub fn removal(keys: impl IntoIterator<Item = Bytes>) -> Vec<Write> {
-    let write = |key| Write { space: Space::Conflict, key, value: None };
-    keys.into_iter().map(write).collect()
 }
 
 /// The items of a copy: all entries with a version above `header.common` or listed in `also`, and all records above it.

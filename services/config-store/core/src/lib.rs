@@ -118,10 +118,7 @@ mod wire;
 
 pub use batch::{Batch, BatchId, META_FORMAT, META_KEY, Meta, Space, Write, content_key};
 pub use checksum::Checksum;
-pub use conflict::{
-    ConflictHeader, ConflictItem, RestorePlan, RestoreStep, UndoneChanges, conflict_key,
-    removal as conflict_removal,
-};
+pub use conflict::{ConflictHeader, ConflictItem, RestorePlan, RestoreStep, UndoneChanges, conflict_key};
 pub use electorate::{Electorate, Electorates, Proposal};
 pub use entry::{Entry, Head, Kind, ROOT};
 pub use epoch::{EPOCHS_MAX, Epoch, Epochs};

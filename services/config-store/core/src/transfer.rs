@@ -103,11 +103,7 @@ impl Item {
             }),
             2 => Self::Record(Record::decode(&mut reader)?),
             3 => Self::Entry(Entry::decode(&mut reader)?),
-            4 => {
-                let count = reader.count("buckets", 2, BUCKETS)?;
-                let buckets: Result<Vec<u16>, WireError> = (0..count).map(|_| reader.u16()).collect();
-                Self::Buckets(buckets?)
-            }
+            4 => Self::Buckets(reader.list("buckets", 2, BUCKETS, Reader::u16)?),
             5 => Self::Index { inode: reader.u64()?, hash: reader.array()? },
             value => return Err(WireError::Unknown { what: "transfer item", value: value.into() }),
         };

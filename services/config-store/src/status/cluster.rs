@@ -1,6 +1,6 @@
 //! The cluster's nodes, as the generated files name them: from the tree's corosync.conf, else from the local copy.
 
-use config_store_core::{ConfigPath, Tree};
+use config_store_core::Tree;
 use corosync_conf::{ClusterConf, Node};
 use quorate_daemon::Root;
 use quorate_types::NodeId;
@@ -22,9 +22,9 @@ impl Cluster {
     pub(crate) fn read(root: &Root, tree: &Tree) -> Option<Self> {
         let local = std::fs::read(root.corosync_conf()).ok()?;
         let local = Self::parse(&String::from_utf8_lossy(&local));
-        let path: ConfigPath = COROSYNC_CONF.parse().expect("a plain name is a path");
-        let shared =
-            tree.get(&path).and_then(|entry| Self::parse(std::str::from_utf8(entry.content()).ok()?));
+        let shared = tree
+            .lookup(COROSYNC_CONF)
+            .and_then(|entry| Self::parse(std::str::from_utf8(entry.content()).ok()?));
         match (shared, local) {
             (Some(shared), Some(local)) if shared.config_version >= local.config_version => Some(shared),
             (shared, local) => local.or(shared),

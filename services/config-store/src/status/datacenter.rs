@@ -1,6 +1,6 @@
 //! Logs validation errors of a datacenter.cfg that was written on this node. A write through the mount cannot return a warning.
 
-use config_store_core::{ConfigPath, Touch};
+use config_store_core::Touch;
 use quorate_formats::{datacenter, paths::DATACENTER_CFG};
 use quorate_types::NodeId;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
@@ -33,8 +33,7 @@ pub(super) async fn written(notices: &mut Receiver<Notice>) -> u64 {
 impl Status {
     /// Logs the file's validation errors, if it is the cluster's and this node wrote it.
     pub(super) fn log_datacenter_errors(&self, own: Option<NodeId>, inode: u64) {
-        let path: ConfigPath = DATACENTER_CFG.parse().expect("a plain name is a path");
-        let content = self.0.view.tree().get(&path).and_then(|entry| {
+        let content = self.0.view.tree().lookup(DATACENTER_CFG).and_then(|entry| {
             let is_ours = entry.head().inode == inode && entry.head().writer == own.map_or(0, NodeId::get);
             is_ours.then(|| entry.content().clone())
         });

@@ -107,7 +107,7 @@ impl TreeIndex {
     }
 
     fn rebuild(&mut self, tree: &Tree, root: &Root) {
-        let inode = |path: &str| Some(tree.get(&path.parse().ok()?)?.inode());
+        let inode = |path: &str| Some(tree.lookup(path)?.inode());
         let present = TRACKED.iter().enumerate().filter_map(|(index, path)| Some((inode(path)?, index)));
         self.tracked = present.collect();
         if !self.guests.is_empty() || !tree.guests().is_empty() {

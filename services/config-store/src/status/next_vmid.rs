@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use config_store_core::{ConfigPath, Tree};
+use config_store_core::Tree;
 use quorate_daemon::status;
 use quorate_formats::{
     datacenter::DatacenterConfig,
@@ -30,8 +30,9 @@ pub(super) fn find(tree: &Tree, used: &BTreeSet<u32>, requested: u32) -> Result<
         return Ok(requested);
     }
     let read = |path: &str| {
-        let path: ConfigPath = path.parse().expect("a constant path is valid");
-        tree.get(&path).map(|entry| String::from_utf8_lossy(entry.content()).into_owned()).unwrap_or_default()
+        tree.lookup(path)
+            .map(|entry| String::from_utf8_lossy(entry.content()).into_owned())
+            .unwrap_or_default()
     };
     let range = DatacenterConfig::parse(&read(DATACENTER_CFG)).next_ids();
     let excluded: BTreeSet<u32> =

@@ -19,7 +19,7 @@ use super::{Status, datacenter};
 use crate::{
     conf_guard::COROSYNC_CONF,
     group::{GroupInput, Outgoing},
-    group_events::{self, DecodedEvent},
+    group_events,
     identity::IdentitySource,
     view::Notice,
 };
@@ -99,7 +99,7 @@ impl Task {
                 events
                     .into_iter()
                     .filter_map(group_events::decode)
-                    .filter_map(DecodedEvent::for_status)
+                    .filter_map(group_events::for_status)
                     .for_each(|input| self.feed(input));
             }
         }

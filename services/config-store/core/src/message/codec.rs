@@ -123,20 +123,6 @@ impl Message {
                 out.put_u32_le(to.get());
                 out.put_slice(bytes);
             }
-            Self::Operation { .. } | Self::Part { .. } | Self::OperationOfParts { .. } => {
-                self.encode_operation(out);
-            }
-            Self::Durable { epoch, position, version, checksum } => {
-                out.put_epoch(*epoch);
-                out.put_u64_le(*position);
-                out.put_u64_le(*version);
-                out.put_slice(&checksum.to_bytes());
-            }
-        }
-    }
-
-    fn encode_operation(&self, out: &mut BytesMut) {
-        match self {
             Self::Operation { epoch, head, content } => {
                 out.put_epoch(*epoch);
                 out.put_long(head);
@@ -154,7 +140,12 @@ impl Message {
                 out.put_u16_le(*parts);
                 out.put_slice(head);
             }
-            _ => unreachable!("only operations are encoded here"),
+            Self::Durable { epoch, position, version, checksum } => {
+                out.put_epoch(*epoch);
+                out.put_u64_le(*position);
+                out.put_u64_le(*version);
+                out.put_slice(&checksum.to_bytes());
+            }
         }
     }
 
@@ -272,9 +263,7 @@ pub(crate) fn put_epochs(out: &mut BytesMut, epochs: &Epochs) {
 
 /// Reads a table of epochs.
 pub(crate) fn epochs(body: &mut Reader) -> Result<Epochs, WireError> {
-    let count = body.count("epochs", 24, EPOCHS_MAX)?;
-    let starts: Result<Vec<_>, WireError> = (0..count).map(|_| Ok((body.epoch()?, body.u64()?))).collect();
-    Ok(Epochs::new(starts?))
+    body.list("epochs", 24, EPOCHS_MAX, |body| Ok((body.epoch()?, body.u64()?))).map(Epochs::new)
 }
 
 /// Appends a list of numbers.
@@ -285,8 +274,7 @@ pub(crate) fn put_numbers(out: &mut BytesMut, numbers: &[u64]) {
 
 /// Reads a list of at most `max` numbers.
 pub(crate) fn numbers(body: &mut Reader, max: usize) -> Result<Vec<u64>, WireError> {
-    let count = body.count("numbers", 8, max)?;
-    (0..count).map(|_| body.u64()).collect()
+    body.list("numbers", 8, max, Reader::u64)
 }
 
 fn stream_kind(code: u8) -> Result<StreamKind, WireError> {

@@ -89,8 +89,7 @@ impl Replica {
         if !matches!(self.phase, Phase::Local(_)) {
             return self.levels.agreed.unwrap_or(Level::FLOOR);
         }
-        let is_member = COROSYNC_CONF.parse().is_ok_and(|path| self.tree.get(&path).is_some());
-        if is_member { Level::FLOOR } else { self.settings.level }
+        if self.tree.lookup(COROSYNC_CONF).is_some() { Level::FLOOR } else { self.settings.level }
     }
 
     /// The members that this replica rejects, because they run release 0.2.0 or an earlier one.

@@ -55,7 +55,7 @@ impl LockAges {
 }
 
 fn is_lock(path: &ConfigPath) -> bool {
-    path.as_str().rsplit_once('/').is_some_and(|(parent, _)| parent == LOCK_DIRECTORY)
+    path.is_child_of(LOCK_DIRECTORY)
 }
 
 impl Replica {

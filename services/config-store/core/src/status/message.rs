@@ -138,11 +138,11 @@ impl StatusMessage {
     fn decode_body(kind: u8, mut body: Reader) -> Result<Option<Self>, WireError> {
         let message = match kind {
             1 => Self::Begin { snapshot: body.u64()?, log_sum: body.u64()? },
-            2 => Self::Values(items(&mut body, 11, value)?),
+            2 => Self::Values(body.list("items", 11, ITEMS_MAX, value)?),
             3 => Self::End { snapshot: body.u64()? },
-            4 => Self::Metrics(items(&mut body, 6, metrics)?),
-            5 => Self::Log(items(&mut body, 21, LogEntry::read)?),
-            6 => Self::LogState(items(&mut body, 21, LogEntry::read)?),
+            4 => Self::Metrics(body.list("items", 6, ITEMS_MAX, metrics)?),
+            5 => Self::Log(body.list("items", 21, ITEMS_MAX, LogEntry::read)?),
+            6 => Self::LogState(body.list("items", 21, ITEMS_MAX, LogEntry::read)?),
             _ => return Ok(None),
         };
         body.finish()?;
@@ -150,30 +150,17 @@ impl StatusMessage {
     }
 }
 
-fn items<T>(
-    body: &mut Reader,
-    least: usize,
-    read: impl Fn(&mut Reader) -> Result<T, WireError>,
-) -> Result<Vec<T>, WireError> {
-    let count = body.count("items", least, ITEMS_MAX)?;
-    (0..count).map(|_| read(body)).collect()
-}
-
 fn put_value(out: &mut BytesMut, item: &ValueItem) {
     out.put_short(item.key.as_bytes());
     out.put_u64_le(item.revision);
-    out.put_u8(item.value.is_some().into());
-    if let Some(value) = &item.value {
-        out.put_long(value);
-    }
+    out.put_optional(item.value.as_deref(), BytesMut::put_long);
 }
 
 fn value(body: &mut Reader) -> Result<ValueItem, WireError> {
     let (key, revision) = (key(body)?, body.u64()?);
-    let present = body.flag("present")?;
     // A copy: a slice of the message would keep all of it.
-    let value = present.then(|| body.long("value", VALUE_MAX).map(|value| Bytes::copy_from_slice(&value)));
-    Ok(ValueItem { key, revision, value: value.transpose()? })
+    let value = body.optional("present", |body| body.long("value", VALUE_MAX))?;
+    Ok(ValueItem { key, revision, value: value.map(|value| Bytes::copy_from_slice(&value)) })
 }
 
 fn metrics(body: &mut Reader) -> Result<(String, Bytes), WireError> {

@@ -155,6 +155,12 @@ impl Tree {
         self.entry(self.resolve(path).ok()?)
     }
 
+    /// The entry at a path that is given as text; `None` also if that text is no valid path.
+    #[must_use]
+    pub fn lookup(&self, path: &str) -> Option<&Entry> {
+        self.get(&path.parse().ok()?)
+    }
+
     /// The entry called `name` in a directory.
     #[must_use]
     pub fn child(&self, directory: u64, name: &str) -> Option<&Entry> {

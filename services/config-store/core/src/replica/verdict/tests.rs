@@ -234,7 +234,8 @@ impl World {
     /// A cluster in which all nodes share an epoch, which has no electorate.
     fn new(size: u32, rule: Rule) -> Self {
         let everyone = all(size);
-        Self { size, rule, states: states(everyone, |_| 1), witnesses: everyone, writes: [everyone].into() }
+        let witnesses = if matches!(rule, Rule::Device(_) | Rule::TwoNode) { everyone } else { 0 };
+        Self { size, rule, states: states(everyone, |_| 1), witnesses, writes: [everyone].into() }
     }
 
     /// The views that quorumd may give a group, whose ring has either no other nodes or all of them.
@@ -291,7 +292,9 @@ impl World {
         let mut without_witness: Vec<Set> = Vec::new();
         for group in subsets(all(self.size)).skip(1) {
             let (states, views) = (self.states_of(group, self.witnesses), self.views(group));
-            let admitting: Vec<&QuorumView> = views.iter().filter(|view| proceeds(view, &states)).collect();
+            // In the last round, the other views would lead to no further world.
+            let wanted = if rounds > 1 || self.witnesses & group != 0 { views.len() } else { 1 };
+            let admitting = Vec::from_iter(views.iter().filter(|view| proceeds(view, &states)).take(wanted));
             assert!(group != all(self.size) || !admitting.is_empty(), "the whole cluster waits: {self:?}");
             if admitting.is_empty() {
                 continue;
@@ -301,8 +304,8 @@ impl World {
                 "{group:b} misses a write: {self:?}"
             );
             // Only one partition can have a witness (A5), so the others must tell without one.
-            let rebooted = self.states_of(group, 0);
-            if admitting.iter().any(|view| proceeds(view, &rebooted)) {
+            let after_reboot = |view: &&QuorumView| proceeds(view, &self.states_of(group, 0));
+            if self.witnesses & group == 0 || admitting.iter().any(after_reboot) {
                 assert!(
                     without_witness.iter().all(|other| other & group != 0),
                     "two partitions proceed: {self:?}"
@@ -350,7 +353,9 @@ impl World {
                 None => {}
             }
         }
-        next.witnesses = stored | (self.witnesses & group);
+        if matches!(self.rule, Rule::Device(_) | Rule::TwoNode) {
+            next.witnesses = stored | (self.witnesses & group);
+        }
         // A write is committed with a majority of the expected votes or all of the group, and with a quorum of the electorate.
         let commits = |writers: &Set| {
             let has_electorate = electorate.is_none_or(|electorate| {
