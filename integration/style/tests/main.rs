@@ -2,10 +2,10 @@
 
 mod build;
 mod cli_modules;
+mod guestd_layers;
 mod licences;
 mod node_tests;
 mod page;
 mod reasons;
 mod state_files;
 mod style;
-mod type_files;

@@ -8,45 +8,49 @@
 //! - **One node only**: a guest starts on the node that owns its configuration, with a lease that is acquired in the same
 //!   transaction that checks the configuration. Without quorum, nothing starts.
 //!
-//! A call goes from `grpc/` to a function in `ops/`, which takes the registry as its first argument. The work on the host is done by
-//! [`guestd_qemu`], [`guestd_container`] and [`guestd_volumes`], and [`guestd_usage`] measures it. None of them can reach the
-//! registry's state.
+//! A call goes from `grpc/` to a function in `ops/`, which asks `admit/` for its guest. Each layer knows only those after it:
+//!
+//! ```text
+//! grpc, boot, jobs -> ops -> admit -> guestd_replication -> guestd_fencing -> guestd_registry -> guestd_volumes
+//! ```
+//!
+//! [`guestd_registry`] has the configurations, locks and leases, their only writer, and the operation engine. [`guestd_fencing`]
+//! keeps a guest from running twice, and [`guestd_replication`] copies its local disks to other nodes. The work on the host is
+//! done by [`guestd_qemu`], [`guestd_container`] and [`guestd_volumes`], and [`guestd_usage`] measures it.
 //!
 //! | path | holds |
 //! |---|---|
 //! | `grpc/` | the services, and which calls are recorded as tasks |
-//! | `ops/` | the operations, each with its VM and container variant |
-//! | `admit/` | the checks that precede every operation, and the writes that it may then make |
-//! | `engine/`, `task.rs` | an operation's record, commit and recovery; its progress and cancellation |
-//! | `checks/` | checks of web sessions, settings, firewall rules and the failover capacity |
-//! | `registry/` | `Guests`: configurations, locks, leases and running guests |
-//! | `ha/` | guards, fencing and suspension |
 //! | `boot/` | guests at the host's boot and shutdown, and in a cluster shutdown |
 //! | `jobs/` | scheduled backups |
-//! | `replication/` | replicas of local disks on other nodes |
-//! | `findings/` | faults of guests and storages, for `pvecm doctor` |
-//! | `error.rs`, `metrics.rs` | errors and metrics |
+//! | `findings/`, `usage.rs` | faults of guests and storages, for `pvecm doctor`; the guests, for the usage monitor |
+//! | `ops/` | the operations, each with its VM and container variant |
+//! | `admit/` | the checks that precede every operation, and the writes that it may then make |
+//! | `checks/` | checks of web sessions, settings, firewall rules and the failover capacity |
+//! | `guests/` | `Guests`, which combines the registry, fencing, replication and the daemon's other state |
+//! | `error.rs` | the errors of the operations |
 
 mod admit;
 mod boot;
 mod checks;
-mod engine;
 mod error;
 mod findings;
 mod grpc;
-mod ha;
+mod guests;
 mod jobs;
-mod metrics;
 mod ops;
-mod registry;
-mod replication;
-mod task;
 #[cfg(test)]
 mod testing;
+mod usage;
 
 use std::sync::Arc;
 
 use guestd_host::run_dir;
+use guestd_registry::{
+    engine::{drain, recovery},
+    lease::release_stale,
+    tools,
+};
 use quorate_daemon::{Daemon, Failure, Health, Server, Tasks};
 use quorate_proto::{
     guest::v1::{
@@ -69,22 +73,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     boot::{host_shutdown, onboot},
-    engine::{drain, recovery},
     grpc::{hold, long_methods::LongMethods, storage_status},
-    registry::{
-        Guests,
-        lease::release_stale,
-        stray,
-        supervisor::{
-            self,
-            reattach::{self, reattach_all},
-        },
-        usage,
+    guests::Guests,
+    ops::supervisor::{
+        self,
+        reattach::{self, reattach_all},
     },
 };
 
-/// Name of the daemon.
-pub const NAME: &str = "guestd";
+pub use guestd_registry::NAME;
 
 /// Its services, by their full names.
 const SERVICES: [&str; 18] = [
@@ -122,7 +119,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let ended = CancellationToken::new();
     let guests = Guests::new(&daemon);
     run_dir::check_readable(&guests.run_dir())?;
-    run_dir::check_readable(&supervisor::tool::directory(&guests))?;
+    run_dir::check_readable(&tools::directory(&guests))?;
     reattach::check_formats(&guests).map_err(Failure::configuration)?;
     let server = Server::new(&daemon);
     let health = server.health();
@@ -138,7 +135,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let catalog = grpc::catalog::Service { contents: guests.contents.clone() };
     let content = grpc::content::Service { guests: guests.clone() };
     let jobs = grpc::jobs::Service { guests: guests.clone() };
-    let replication_jobs = grpc::replication::Service(guests.clone());
+    let replication = guestd_replication::Service(guests.replication.clone());
     let console = grpc::console::Service { guests: guests.clone(), shutdown: ended.clone() };
     let system = quorate_system::System::new(&daemon.root, daemon.node.name.as_str());
     let checks = findings::Checks::new(guests.clone(), system.clone());
@@ -152,21 +149,21 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         .service(recorder.wrap(methods.clone(), StorageConfigServiceServer::new(storage_config)))
         .service(recorder.wrap(methods.clone(), ContentServiceServer::new(content)))
         .service(recorder.wrap(methods.clone(), BackupJobServiceServer::new(jobs)))
-        .service(recorder.wrap(methods.clone(), ReplicationJobServiceServer::new(replication_jobs)))
+        .service(recorder.wrap(methods.clone(), ReplicationJobServiceServer::new(replication.clone())))
         .service(recorder.wrap(methods.clone(), ConsoleServiceServer::new(console)))
         .service(recorder.wrap(methods.clone(), CatalogServiceServer::new(catalog)))
         .service(recorder.wrap(methods.clone(), ArchiveServiceServer::new(archive)))
-        .service(SyncReplicaServiceServer::new(replication::sync::Service(guests.clone())))
-        .service(ReplicaMigrationServiceServer::new(replication::scheduled::Service(guests.clone())))
-        .service(ScheduledReplicaServiceServer::new(replication::scheduled::Service(guests.clone())))
+        .service(SyncReplicaServiceServer::new(replication.clone()))
+        .service(ReplicaMigrationServiceServer::new(replication.clone()))
+        .service(ScheduledReplicaServiceServer::new(replication))
         .service(SystemServiceServer::new(system))
         .service(HoldServiceServer::new(hold::Service(guests.clone())))
         .service(UsageServiceServer::new(guestd_usage::Service::new(monitor.clone(), ended.clone())))
         .bind(&daemon.socket())?;
     // No task of guestd is resumable.
     drop(recorder.recover());
-    supervisor::tool::reattach_all(&guests).await;
-    quorate_storage::tracking::enable(supervisor::tool::directory(&guests));
+    tools::reattach_all(&guests).await;
+    quorate_storage::tracking::enable(tools::directory(&guests));
     // Before serving, so that a running guest is never reported as stopped.
     reattach_all(&guests).await;
     supervisor::container::reattach_all(&guests).await;
@@ -175,15 +172,8 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     }
     let mut tasks = Tasks::new(ended.clone());
     tasks.spawn("grpc", server.serve(ended.clone()));
-    tasks.spawn("leases", release_stale(guests.clone(), ended.clone()));
-    tasks.spawn("fencing", ha::enforce_lease(guests.clone(), ended.clone()));
-    tasks.spawn("guards", ha::supervise_guards(guests.clone(), ended.clone()));
-    tasks.spawn("claim", ha::watch_claim(guests.clone(), ended.clone()));
-    tasks.spawn("locks", ha::watch_locks(guests.clone(), ended.clone()));
-    tasks.spawn("blocklist", ha::release_entries(guests.clone(), daemon.node.clone(), ended.clone()));
-    tasks.spawn("marks", ha::watch_marks(guests.clone(), ended.clone()));
-    tasks.spawn("strays", stray::monitor(guests.clone(), ended.clone()));
-    tasks.spawn("replicas", replication::sync::run(guests.clone(), ended.clone()));
+    tasks.spawn("leases", release_stale(guests.registry.clone(), ended.clone()));
+    guests.fencing.spawn(&mut tasks, &daemon.node, &ended);
     tasks.spawn("usage", guestd_usage::run(monitor, ended.clone()));
     tasks.spawn("balloons", guestd_qemu::balloon::run(guests.vms.clone(), ended.clone()));
     tasks.spawn("storages", storage_status::monitor(guests.clone(), ended.clone()));
@@ -193,9 +183,12 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     if onboot::is_pending(&guests) {
         guests.tasks.forget_restarts();
     }
+    for vm in guests.vms.all() {
+        tokio::spawn(ops::disk::live_copy::lift_eventually(guests.clone(), vm));
+    }
     tasks.spawn("operations", recovery::run(guests.clone(), ended.clone()));
     tasks.spawn("jobs", jobs::run(guests.clone(), daemon.shutdown.clone(), ended.clone()));
-    tasks.spawn("snapshots", replication::scheduled::run(guests.clone(), ended.clone()));
+    tasks.spawn("replication", guestd_replication::run(guests.replication.clone(), ended.clone()));
     tasks.spawn("host", from_boot_to_shutdown(daemon, guests, health, ended));
     Ok(tasks.run().await?)
 }

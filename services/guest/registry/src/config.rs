@@ -26,11 +26,6 @@ pub struct LoadedConfig {
 }
 
 impl Registry {
-    /// Like [`Self::load_latest_config`], but rejects a VM.
-    pub async fn load_container_config(&self, vmid: Vmid) -> Result<LoadedConfig, Error> {
-        require_container(vmid, self.load_latest_config(vmid).await?)
-    }
-
     /// Like [`Self::load_config`], but rejects a container.
     pub async fn load_vm_config(&self, vmid: Vmid) -> Result<LoadedConfig, Error> {
         require_vm(vmid, self.load_config(vmid).await?)
@@ -88,14 +83,6 @@ fn require_vm(vmid: Vmid, loaded: LoadedConfig) -> Result<LoadedConfig, Error> {
         Ok(loaded)
     } else {
         Err(Error::WrongGuestType { vmid: vmid.get(), is: loaded.kind })
-    }
-}
-
-/// Rejects a guest with a config lock, unless `skip` is set.
-pub fn check_lock(vmid: Vmid, config: &VmConfig, skip: bool) -> Result<(), Error> {
-    match config.lock().filter(|_| !skip) {
-        Some(lock) => Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() }),
-        None => Ok(()),
     }
 }
 

@@ -3,32 +3,31 @@
 use std::ops::{Deref, DerefMut};
 
 use engine_core::{PartialFile, Record, Snapshot};
-use quorate_client::Transaction;
-use quorate_formats::{
-    guest::{VmConfig, VolumeId},
-    paths,
+use guestd_fencing::HaState;
+use guestd_registry::{
+    Change, GuestLock, LoadedConfig, Permissions, Write, WriteAccess, Writer,
+    engine::{self, Operation, Report},
 };
+use guestd_replication::guard;
+use quorate_client::Transaction;
+use quorate_formats::guest::{VmConfig, VolumeId};
 use quorate_types::{GuestKind, Vmid};
-use tokio::sync::OwnedMutexGuard;
 
-use super::{Caller, Intent, Request, admit};
+use super::{Caller, Intent, Request, admit, write, write_access};
 use crate::{
-    engine::{self, GuestLock, Operation, Permissions, Report},
-    error::Error,
-    ha::HaState,
-    registry::{Guests, LoadedConfig},
-    replication::sync::ops::guard,
+    error::{Error, RegistryError},
+    guests::Guests,
 };
 
 /// The guest lock of an [`Admitted`].
 pub(super) enum HeldLock<'a> {
-    Own(OwnedMutexGuard<()>),
-    Lent(&'a OwnedMutexGuard<()>),
+    Own(GuestLock),
+    Lent(&'a GuestLock),
 }
 
 /// A guest on which an operation may work. It holds the guest lock, and dereferences to the guest's configuration.
 ///
-/// Change `config`, and then store it with one of the methods. Each fails with [`Error::DigestMismatch`] if the file has changed
+/// Change `config`, and then store it with one of the methods. Each fails with `DigestMismatch` if the file has changed
 /// since it was read, so call [`Self::reload`] between two writes.
 pub(crate) struct Admitted<'a> {
     pub(super) request: Request<'a>,
@@ -77,7 +76,7 @@ impl<'a> Admitted<'a> {
     }
 
     /// The guest lock, for [`admit_holding`](super::admit_holding).
-    pub(crate) fn guest_lock(&self) -> &OwnedMutexGuard<()> {
+    pub(crate) fn guest_lock(&self) -> &GuestLock {
         match &self.lock {
             HeldLock::Own(lock) => lock,
             HeldLock::Lent(lock) => lock,
@@ -109,17 +108,17 @@ impl<'a> Admitted<'a> {
 
     /// Has the engine undo or complete an operation without giving up the guest lock in between. If that lock is only lent, this
     /// is left to its holder.
-    pub(crate) async fn settle(self, operation: &Operation) -> Report {
+    pub(crate) async fn settle(self, operation: &Operation) -> Report<Error> {
         let guests = self.guests().shared();
         match self.lock {
-            HeldLock::Own(lock) => engine::settle(&guests, operation, GuestLock::Held(lock)).await,
+            HeldLock::Own(lock) => engine::settle(&guests, operation, Some(lock)).await,
             HeldLock::Lent(_) => Report::default(),
         }
     }
 
     /// Withdraws the replicas of volumes that are about to be overwritten or renamed.
     pub(crate) async fn allow_overwrite(&self, volumes: &[VolumeId]) -> Result<(), Error> {
-        guard::before_write(self.guests(), self.vmid(), volumes).await.map(drop)
+        Ok(guard::before_write(&self.guests().replication, self.vmid(), volumes).await.map(drop)?)
     }
 
     /// Stores a change that needs no record of the engine.
@@ -127,20 +126,15 @@ impl<'a> Admitted<'a> {
         if self.is_unchanged() { Ok(()) } else { self.save_with(Transaction::default()).await }
     }
 
-    /// Like [`Self::save`], in one transaction with `others`, whose conflicts are a [`Error::DigestMismatch`] too. Of an
+    /// Like [`Self::save`], in one transaction with `others`, whose conflicts are a `DigestMismatch` too. Of an
     /// unchanged configuration, only the version is checked, so that a file that was edited by hand keeps its form.
     pub(crate) async fn save_with(&self, others: Transaction) -> Result<(), Error> {
-        let (guests, vmid) = (self.guests(), self.vmid());
         if self.is_unchanged() {
-            let mut transaction = Transaction::default();
-            transaction.check(self.path(), self.version);
-            transaction.append(others);
-            return match guests.store.transact(transaction).await {
-                Err(error) if error.is_conflict() => Err(Error::DigestMismatch(vmid.get())),
-                result => Ok(result.map(drop)?),
-            };
+            let access = self.access();
+            return write(self.guests(), Write::new(Writer::Owner(&access), self, Change::Keep).with(others))
+                .await;
         }
-        let operation = guests.volumes.journal.begin(vmid);
+        let operation = self.guests().volumes.journal.begin(self.vmid());
         self.write(&operation, operation.record(), others).await
     }
 
@@ -151,14 +145,15 @@ impl<'a> Admitted<'a> {
         name: &str,
         also: impl FnOnce(&mut Record),
     ) -> Result<(), Error> {
-        engine::lock(self.guests(), operation, &mut self.loaded, name, also).await
+        Ok(engine::lock(self.guests(), &self.access(), operation, &mut self.loaded, name, also).await?)
     }
 
     /// Removes the config lock for the operator. The operation that has set it thereby loses it.
     pub(crate) async fn unlock(&mut self) -> Result<Option<String>, Error> {
         let lock = self.config.remove("lock");
         self.config.remove(guest_core::admission::MIGRATION_ID);
-        engine::unlock(self.guests(), self.vmid(), &self.loaded).await.map(|()| lock)
+        engine::unlock(self.guests(), &self.access(), &self.loaded).await?;
+        Ok(lock)
     }
 
     /// Lists a snapshot as incomplete, and reloads. Unless a commit completes its section, the engine deletes the snapshot.
@@ -168,7 +163,8 @@ impl<'a> Admitted<'a> {
         snapshot: (Snapshot, VmConfig, &str),
         next: Record,
     ) -> Result<(), Error> {
-        engine::mark_snapshot(self.guests(), operation, &mut self.loaded, snapshot, next).await
+        Ok(engine::mark_snapshot(self.guests(), &self.access(), operation, &mut self.loaded, snapshot, next)
+            .await?)
     }
 
     /// The commit point of an operation. The engine then deletes the volumes in `released`.
@@ -198,19 +194,9 @@ impl<'a> Admitted<'a> {
     }
 
     /// Gives the guest to another node, in one transaction with `others`. Returns the store's new version.
-    pub(crate) async fn move_to(
-        &self,
-        node: &str,
-        others: Transaction,
-    ) -> Result<u64, quorate_client::Error> {
-        let (guests, mut transaction) = (self.guests(), Transaction::default());
-        guests.store.ensure_dir(&paths::guest_directory(node, self.kind)).await?;
-        transaction.put(self.path(), self.config.to_string(), Some(self.version));
-        transaction.rename(self.path(), paths::guest_config(node, self.kind, self.vmid()));
-        transaction.append(others);
-        let version = guests.store.transact(transaction).await?.version;
-        guests.notify_changed(self.vmid());
-        Ok(version)
+    pub(crate) async fn move_to(&self, to: &str, others: Transaction) -> Result<u64, RegistryError> {
+        let (access, change) = (self.access(), Change::Move { to, config: Some(&self.config) });
+        self.guests().write(Write::new(Writer::Owner(&access), self, change).with(others)).await
     }
 
     /// Deletes the guest with its permissions, in one transaction with `others`. The engine then deletes `volumes`.
@@ -220,11 +206,10 @@ impl<'a> Admitted<'a> {
         volumes: &[VolumeId],
         others: Transaction,
     ) -> Result<(), Error> {
-        let mut transaction = Transaction::default();
-        transaction.delete(self.path(), Some(self.version));
-        transaction.append(others);
-        let next = operation.record().committed(&VmConfig::default(), volumes);
-        engine::transact(self.guests(), operation, next, transaction, Permissions::Drop).await
+        let (access, next) = (self.access(), operation.record().committed(&VmConfig::default(), volumes));
+        let deletion = Write::new(Writer::Owner(&access), self, Change::Delete).with(others);
+        self.guests().write(deletion.recording(operation, next).permissions(Permissions::Drop)).await?;
+        Ok(())
     }
 
     /// Rejects a configuration that differs from the one that the caller has seen. An empty digest matches any.
@@ -246,7 +231,15 @@ impl<'a> Admitted<'a> {
     }
 
     async fn write(&self, operation: &Operation, next: Record, others: Transaction) -> Result<(), Error> {
-        engine::write(self.guests(), operation, next, (self, &self.config), others, Permissions::Keep).await
+        write(
+            self.guests(),
+            self.access().replace(self, &self.config).with(others).recording(operation, next),
+        )
+        .await
+    }
+
+    fn access(&self) -> WriteAccess {
+        write_access(self.guests(), self.guest_lock().clone())
     }
 }
 

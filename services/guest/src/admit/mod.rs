@@ -15,9 +15,11 @@ mod tests;
 
 use guest_core::admission::{Condition, Verdict, verdict};
 use guestd_container::host_mount;
+use guestd_fencing::HaState;
+use guestd_registry::{GuestLock, LoadedConfig, MOUNT_LOCK, Write, WriteAccess};
+use guestd_replication::guard;
 use quorate_daemon::network_interlock::Announcement;
 use quorate_types::{GuestKind, Vmid};
-use tokio::sync::OwnedMutexGuard;
 
 pub(crate) use guest_core::admission::{Caller, Intent, check_config};
 
@@ -28,10 +30,8 @@ pub(crate) use self::{
 };
 use crate::{
     checks::network_trial,
-    error::Error,
-    ha::{self, HaState, fence},
-    registry::{Guests, LoadedConfig},
-    replication::{scheduled, sync::ops::guard},
+    error::{Error, RegistryError},
+    guests::Guests,
 };
 
 /// The guest of an operation: a VMID, or a VMID with the kind that the guest must have.
@@ -68,7 +68,7 @@ pub(crate) async fn admit(
 pub(crate) async fn admit_holding<'a>(
     guests: &'a Guests,
     target: impl Into<Target>,
-    guest_lock: &'a OwnedMutexGuard<()>,
+    guest_lock: &'a GuestLock,
     intent: Intent,
     caller: Caller,
 ) -> Result<Admitted<'a>, Error> {
@@ -119,8 +119,13 @@ pub(crate) fn check_digest(vmid: Vmid, loaded: &LoadedConfig, expected: &str) ->
     if expected.is_empty() || expected == loaded.digest() {
         Ok(())
     } else {
-        Err(Error::DigestMismatch(vmid.get()))
+        Err(RegistryError::DigestMismatch(vmid.get()).into())
     }
+}
+
+/// Rejects a request that would leave an invalid entry in the HA resources, even an ignored one.
+pub(crate) async fn check_not_ha_resource(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    if guests.fencing.state_of(vmid).await?.is_listed { Err(Error::HaManaged(vmid.get())) } else { Ok(()) }
 }
 
 /// An operation that asks for admission, with what has been found out about its guest.
@@ -172,7 +177,7 @@ impl<'a> Request<'a> {
         };
         match self.kind {
             Some(kind) if kind != loaded.kind => {
-                Err(Error::WrongGuestType { vmid: self.vmid.get(), is: loaded.kind })
+                Err(RegistryError::WrongGuestType { vmid: self.vmid.get(), is: loaded.kind }.into())
             }
             _ => Ok(loaded),
         }
@@ -181,7 +186,7 @@ impl<'a> Request<'a> {
     async fn ha(&mut self) -> Result<HaState, Error> {
         match self.ha {
             Some(known) => Ok(known),
-            None => Ok(*self.ha.insert(ha::state_of(self.guests, self.vmid).await?)),
+            None => Ok(*self.ha.insert(self.guests.fencing.state_of(self.vmid).await?)),
         }
     }
 
@@ -201,9 +206,11 @@ impl<'a> Request<'a> {
         let reject_if = |holds, error| if holds { Err(error) } else { Ok(()) };
         match condition {
             Condition::Suspended => {
-                reject_if(fence::is_suspended(guests, vmid), Error::Suspended(vmid.get()))
+                reject_if(guests.fencing.is_suspended(vmid), Error::Suspended(vmid.get()))
             }
-            Condition::Running => reject_if(guests.is_running(vmid), Error::Running(vmid.get())),
+            Condition::Running => {
+                reject_if(guests.is_running(vmid), RegistryError::Running(vmid.get()).into())
+            }
             Condition::NetworkTrial => {
                 let limit = network_trial::wait_of(self.intent, self.caller);
                 self.no_trial = Some(network_trial::admit(guests, vmid, limit).await?);
@@ -211,13 +218,13 @@ impl<'a> Request<'a> {
             }
             Condition::Managed => reject_if(self.ha().await?.is_managed, Error::HaManaged(vmid.get())),
             Condition::Mounted => {
-                let locked = Error::Locked { vmid: vmid.get(), lock: MOUNT_LOCK.to_owned() };
+                let locked = RegistryError::Locked { vmid: vmid.get(), lock: MOUNT_LOCK.to_owned() }.into();
                 reject_if(host_mount::is_mounted(&guests.storages.node, vmid), locked)
             }
-            Condition::Replicated => guard::reject(guests, vmid, "it cannot become a template").await,
+            Condition::Replicated => Ok(guard::reject(guests, vmid, "it cannot become a template").await?),
             Condition::RunsElsewhere if guests.is_running(vmid) => Ok(()),
-            Condition::RunsElsewhere => ha::check_no_instance(guests, vmid, self.ha().await?).await,
-            Condition::PendingTakeover => scheduled::before_start(guests, vmid).await,
+            Condition::RunsElsewhere => Ok(guests.fencing.check_no_instance(vmid, self.ha().await?).await?),
+            Condition::PendingTakeover => Ok(guard::settle_takeover(&guests.replication, vmid).await?),
             // `check_config` finds these in the configuration.
             Condition::Locked(_) | Condition::Migrating | Condition::Template | Condition::Protected => {
                 Ok(())
@@ -226,5 +233,13 @@ impl<'a> Request<'a> {
     }
 }
 
-/// The config lock of a mounted container.
-pub(crate) const MOUNT_LOCK: &str = "mounted";
+/// Has each write under this guest lock pass replication's guard.
+fn write_access(guests: &Guests, guest_lock: GuestLock) -> WriteAccess {
+    WriteAccess::new(guest_lock, guests.replication.clone())
+}
+
+/// Commits a write, and reports each conflict as a concurrent change of the configuration.
+async fn write(guests: &Guests, write: Write<'_>) -> Result<(), Error> {
+    let modified = RegistryError::modified(write.vmid());
+    Ok(guests.write(write).await.map(drop).map_err(modified)?)
+}

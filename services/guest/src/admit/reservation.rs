@@ -1,5 +1,10 @@
 //! The VMID of a guest that is being created, restored or cloned.
 
+use guestd_registry::{
+    CREATE_LOCK, LoadedConfig, Permissions, creation,
+    engine::{self, Operation},
+};
+use guestd_replication::destroy::forget_guest;
 use quorate_client::Transaction;
 use quorate_daemon::clock::since_epoch;
 use quorate_formats::{
@@ -9,14 +14,11 @@ use quorate_formats::{
 use quorate_types::{GuestKind, Vmid};
 use tonic::Code;
 
-use super::{Caller, Intent, admit_holding};
+use super::{Caller, Intent, admit_holding, write, write_access};
 use crate::{
     checks::firewall,
-    engine::{self, CREATE_LOCK, Operation, Permissions},
-    error::Error,
-    jobs::edit,
-    registry::{Guests, LoadedConfig, creation},
-    replication::jobs::delete::forget_guest,
+    error::{Error, RegistryError},
+    guests::{Guests, job_file},
 };
 
 /// A VMID with `lock: create`.
@@ -60,16 +62,17 @@ impl<'a> Reservation<'a> {
         };
         let old = (placeholder.version != 0).then(|| placeholder.config.clone());
         // configd rejects a VMID that any node uses, so the first writer wins.
-        match engine::lock(guests, operation, &mut placeholder, CREATE_LOCK, |_| ()).await {
+        let access = write_access(guests, guest_lock);
+        match engine::lock(guests, &access, operation, &mut placeholder, CREATE_LOCK, |_| ()).await {
             Ok(()) => {
                 Ok(Self { guests, operation, vmid, old, placeholder, pool, rules: None, is_continued: false })
             }
-            Err(Error::DigestMismatch(_)) => Err(exists(guests.node.clone())),
-            Err(Error::ConfigStore(status)) if status.code() == Code::AlreadyExists => {
+            Err(RegistryError::DigestMismatch(_)) => Err(exists(guests.node.clone())),
+            Err(RegistryError::ConfigStore(status)) if status.code() == Code::AlreadyExists => {
                 let owner = guests.placement(vmid).await.ok().flatten();
                 Err(exists(owner.map_or_else(|| "unknown".to_owned(), |owner| owner.node)))
             }
-            Err(error) => Err(error),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -91,7 +94,7 @@ impl<'a> Reservation<'a> {
             return Ok(());
         }
         let jobs = creation::stale_exclusions(self.guests, self.vmid).await?;
-        if jobs.is_empty() { Ok(()) } else { edit::end_exclusions(self.guests, self.vmid, &jobs).await }
+        if jobs.is_empty() { Ok(()) } else { job_file::end_exclusions(self.guests, self.vmid, &jobs).await }
     }
 
     /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted. Its other volumes
@@ -103,7 +106,7 @@ impl<'a> Reservation<'a> {
         }
         // Before the commit, so that no crash leaves the guest without backups.
         self.end_stale_exclusions().await?;
-        let _guest_lock = guests.lock_guest(self.vmid).await;
+        let access = write_access(guests, guests.lock_guest(self.vmid).await);
         let mut others = Transaction::default();
         if let Some(rules) = &self.rules {
             firewall::install_rules(guests, self.vmid, rules, &mut others).await?;
@@ -116,7 +119,7 @@ impl<'a> Reservation<'a> {
             creation::record(guests, self.vmid, since_epoch(), &mut others).await?;
         }
         let next = operation.record().committed(config, replaced);
-        let permissions = Permissions::Join(self.pool);
-        engine::write(guests, operation, next, (placeholder, config), others, permissions).await
+        let commit = access.replace(placeholder, config).with(others).recording(operation, next);
+        write(guests, commit.permissions(Permissions::Join(self.pool))).await
     }
 }

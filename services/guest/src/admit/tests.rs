@@ -11,7 +11,10 @@ use quorate_formats::{
 };
 
 use super::*;
-use crate::testing::{FakeStore, guests};
+use crate::{
+    error::RegistryError,
+    testing::{FakeStore, guests},
+};
 
 const HERE: &str = "nodes/hp1/qemu-server/100.conf";
 
@@ -50,9 +53,9 @@ async fn a_configuration_that_has_moved_since_it_was_read_is_a_concurrent_change
     configd.rename(HERE, "nodes/hp2/qemu-server/100.conf");
 
     let committed = guest.commit(&guests.volumes.journal.begin(vmid()), &[]).await;
-    assert!(matches!(committed, Err(Error::DigestMismatch(100))), "{committed:?}");
+    assert!(matches!(committed, Err(Error::Registry(RegistryError::DigestMismatch(100)))), "{committed:?}");
     let saved = guest.save().await;
-    assert!(matches!(saved, Err(Error::DigestMismatch(100))), "{saved:?}");
+    assert!(matches!(saved, Err(Error::Registry(RegistryError::DigestMismatch(100)))), "{saved:?}");
 }
 
 #[tokio::test]
@@ -67,7 +70,7 @@ async fn a_released_operation_frees_the_guest_lock_and_alone_passes_its_config_l
 
     let released = guest.release();
     let other = admit(&guests, vmid(), Intent::Configure, Caller::USER).await.err();
-    assert!(matches!(other, Some(Error::Locked { vmid: 100, .. })), "{other:?}");
+    assert!(matches!(other, Some(Error::Registry(RegistryError::Locked { vmid: 100, .. }))), "{other:?}");
     released.readmit().await.unwrap().commit(&operation, &[]).await.unwrap();
 }
 

@@ -1,6 +1,7 @@
 //! Authorization of requests from web sessions. The allow-list is in [`quorate_formats::guest::session`]; root and other daemons
 //! are subject only to the limits on text.
 
+use guestd_registry::LoadedConfig;
 use quorate_daemon::caller;
 use quorate_formats::{
     content::{DATA_SNIPPETS, FileId, FileType, is_data_snippet},
@@ -17,9 +18,9 @@ use tonic::Request;
 
 use super::earlier_guests;
 use crate::{
-    error::Error,
-    ops::disk::borrowed,
-    registry::{Guests, LoadedConfig},
+    checks::foreign_volumes,
+    error::{Error, RegistryError},
+    guests::Guests,
 };
 
 /// The scope of one caller.
@@ -41,9 +42,11 @@ impl Access {
     pub(crate) fn require_root(self, key: &str, reason: &str) -> Result<(), Error> {
         match self {
             Self::Full => Ok(()),
-            Self::Session => {
-                Err(Error::OperatorOnly(session::Denied { key: key.to_owned(), reason: reason.to_owned() }))
-            }
+            Self::Session => Err(RegistryError::OperatorOnly(session::Denied {
+                key: key.to_owned(),
+                reason: reason.to_owned(),
+            })
+            .into()),
         }
     }
 
@@ -59,7 +62,7 @@ impl Access {
         }
         check_entries(GuestKind::Container, vmid, &request.entries)?;
         let entries = request.entries.iter().map(|entry| (&*entry.key, &*entry.value));
-        session::check_new_container(entries).map_err(Error::OperatorOnly)
+        session::check_new_container(entries).map_err(operator_only)
     }
 
     /// Checks the VMID of a new guest. A guest owns the volumes with its VMID, so it would gain those that another guest uses.
@@ -121,7 +124,7 @@ impl Access {
         }
         let loaded = guests.load_latest_config(Vmid::try_from(request.vmid)?).await?;
         if loaded.kind == GuestKind::Vm {
-            crate::ops::disk::import::expand_volume_names(guests, &mut request.entries).await;
+            foreign_volumes::expand_volume_names(guests, &mut request.entries).await;
         }
         self.check_set_on(guests, request, &loaded).await
     }
@@ -146,9 +149,9 @@ impl Access {
             .filter_map(|key| Some(ConfigEntry { value: loaded.config.get(&key)?.to_owned(), key }));
         let mut entries: Vec<ConfigEntry> = restored.collect();
         for entry in &request.entries {
-            if let Some((volume, owner)) = borrowed::in_entry(vmid, entry) {
+            if let Some((volume, owner)) = foreign_volumes::in_entry(vmid, entry) {
                 check_entries(loaded.kind, owner, std::slice::from_ref(entry))?;
-                if let Some(reason) = borrowed::obstacle(guests, vmid, &volume, owner).await? {
+                if let Some(reason) = foreign_volumes::obstacle(guests, vmid, &volume, owner).await? {
                     self.require_root(&entry.key, &reason)?;
                 }
             } else if entry.key != "cicustom" || loaded.config.get(&entry.key) != Some(entry.value.trim()) {
@@ -165,7 +168,7 @@ impl Access {
         let mut entries = entries.iter().filter(|_| loaded.kind == GuestKind::Container);
         entries
             .try_for_each(|entry| session::check_container_key(&loaded.config, &entry.key))
-            .map_err(Error::OperatorOnly)
+            .map_err(operator_only)
     }
 
     /// Checks the snapshot that a guest is rolled back to. It need not be locked: a snapshot that a session writes meanwhile has
@@ -185,14 +188,14 @@ impl Access {
             GuestKind::Vm => session::check_rollback(vmid, &loaded.config, &snapshot),
             GuestKind::Container => session::check_container_rollback(vmid, &loaded.config, &snapshot),
         };
-        checked.map_err(Error::OperatorOnly)
+        checked.map_err(operator_only)
     }
 
     /// Checks the state of a locked container that is cloned.
     pub(crate) fn check_container_clone(self, vmid: Vmid, original: &VmConfig) -> Result<(), Error> {
         match self {
             Self::Full => Ok(()),
-            Self::Session => session::check_container_clone(vmid, original).map_err(Error::OperatorOnly),
+            Self::Session => session::check_container_clone(vmid, original).map_err(operator_only),
         }
     }
 
@@ -200,7 +203,7 @@ impl Access {
     pub(crate) fn check_clone(self, vmid: Vmid, original: &VmConfig) -> Result<(), Error> {
         match self {
             Self::Full => Ok(()),
-            Self::Session => session::check_clone(vmid, original).map_err(Error::OperatorOnly),
+            Self::Session => session::check_clone(vmid, original).map_err(operator_only),
         }
     }
 
@@ -239,11 +242,7 @@ impl Access {
 
     /// Checks a file that is deleted.
     pub(crate) fn check_deletion(self, id: &FileId) -> Result<(), Error> {
-        if id.kind() == FileType::Template {
-            Ok(())
-        } else {
-            self.check_file(id).map_err(Error::OperatorOnly)
-        }
+        if id.kind() == FileType::Template { Ok(()) } else { self.check_file(id).map_err(operator_only) }
     }
 
     /// Checks the destination of a backup.
@@ -276,8 +275,7 @@ fn check_entries(kind: GuestKind, vmid: Vmid, entries: &[ConfigEntry]) -> Result
             GuestKind::Container => container::keys::check(key, value)?,
         }
         let imported = if kind == GuestKind::Vm { without_import(key, value)? } else { None };
-        session::check_entry(kind, vmid, key, imported.as_deref().unwrap_or(value))
-            .map_err(Error::OperatorOnly)?;
+        session::check_entry(kind, vmid, key, imported.as_deref().unwrap_or(value)).map_err(operator_only)?;
     }
     Ok(())
 }
@@ -296,4 +294,8 @@ fn without_import(key: &str, value: &str) -> Result<Option<String>, Error> {
     let file = options.take("file").or_else(|| options.take("volume")).unwrap_or_default();
     let storage = import::target(&file, false).map_err(|why| KeyError::new(key, why))?;
     Ok(Some(options.print_after(format_args!("{storage}:1"))))
+}
+
+fn operator_only(denied: session::Denied) -> Error {
+    RegistryError::OperatorOnly(denied).into()
 }

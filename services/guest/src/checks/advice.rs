@@ -9,7 +9,7 @@ use quorate_formats::guest::{
 };
 use quorate_types::{GuestKind, Vmid};
 
-use crate::registry::Guests;
+use crate::guests::Guests;
 
 /// Missing in a kernel without AppArmor.
 const APPARMOR_ENABLED: &str = "/sys/module/apparmor/parameters/enabled";

@@ -8,7 +8,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::ConfigEntry;
 
 use super::{access::Access, privileges};
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, guests::Guests};
 
 /// The ACL path of the bridges.
 const BRIDGES: &str = "/sdn/zones/localnetwork";

@@ -15,7 +15,7 @@ use quorate_proto::ha::v1::{CheckStartRequest, placement_service_client::Placeme
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, guests::Guests};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -3,24 +3,13 @@
 //! The gateway attributes a volume or an archive to the VMID in its name. Unless there is evidence that it is of the present
 //! guest, it also needs `Datastore.Allocate` on its storage.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use guest_core::archive::{Name, name::Timestamp};
+use guestd_registry::creation;
 use guestd_volumes::VolumeUsers;
-use quorate_formats::{
-    access::Privilege::DatastoreAllocate,
-    content::{FileId, FileType},
-    guest::VolumeId,
-};
+use quorate_formats::{access::Privilege::DatastoreAllocate, guest::VolumeId};
 use quorate_types::Vmid;
 
 use super::{access::Access, privileges};
-use crate::{
-    engine::CREATE_LOCK,
-    error::Error,
-    ops::backup::{archives::DUMP, retention},
-    registry::{Guests, creation},
-};
+use crate::{error::Error, guests::Guests};
 
 /// The most allocated volumes that a guest's record lists.
 const ALLOCATED_MAX: usize = 64;
@@ -31,66 +20,9 @@ pub(crate) async fn administers(guests: &Guests, access: Access, storage: &str) 
         || privileges::current(guests).await?.has(&privileges::storage_path(storage), DatastoreAllocate))
 }
 
-fn denied(subject: &str, storage: &str) -> Error {
+pub(crate) fn denied(subject: &str, storage: &str) -> Error {
     let remedy = "ask the administrator of the storage";
     privileges::missing(subject, &privileges::storage_path(storage), DatastoreAllocate, remedy)
-}
-
-fn backup_file(volume_id: &str) -> Option<FileId> {
-    volume_id.parse::<FileId>().ok().filter(|file| file.kind() == FileType::Backup)
-}
-
-/// The time since which the archives of a VMID are those of its present guest; `None` if no archive is known to be its own.
-async fn owned_since(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, Error> {
-    let Some(placement) = guests.placement(vmid).await? else { return Ok(None) };
-    let Some(file) = guests.store.get(&placement.config_path(vmid)).await? else { return Ok(None) };
-    // Until a new guest is committed, its configuration has only the lock, and the record is that of its predecessor.
-    if file.text().trim() == format!("lock: {CREATE_LOCK}") {
-        return Ok(None);
-    }
-    // A damaged record proves nothing.
-    Ok(creation::read(guests, vmid).await.ok().and_then(|record| retention::recorded_since(&record)))
-}
-
-/// The backups among the IDs of one storage whose guest does not exist, or is not the one that has their VMID.
-pub(crate) async fn archives(
-    guests: &Guests,
-    storage: &str,
-    ids: Vec<String>,
-) -> Result<BTreeSet<String>, Error> {
-    let names: Vec<(String, Name)> = ids
-        .into_iter()
-        .filter_map(|id| backup_file(&id)?.name().parse().ok().map(|name| (id, name)))
-        .collect();
-    let mut lifetimes = BTreeMap::new();
-    for vmid in BTreeSet::from_iter(names.iter().map(|(_, name)| name.vmid)) {
-        lifetimes.insert(vmid, owned_since(guests, vmid).await?);
-    }
-    if names.is_empty() {
-        return Ok(BTreeSet::new());
-    }
-    let storage = guests.storages.storage(storage).await?;
-    let directory = storage.directory()?.join(DUMP);
-    let examine = move || {
-        let is_present = |name: Name| {
-            lifetimes[&name.vmid].is_some_and(|since| since <= name.begun)
-                && retention::is_unmarked(&directory, name)
-        };
-        Ok(names.into_iter().filter(|(_, name)| !is_present(*name)).map(|(id, _)| id).collect())
-    };
-    Ok(storage.io(examine).await?)
-}
-
-/// Checks an ID that may name a backup. One without a time in its name may be of any guest.
-pub(crate) async fn check_archive(guests: &Guests, access: Access, volume_id: &str) -> Result<(), Error> {
-    let Some(file) = backup_file(volume_id) else { return Ok(()) };
-    if administers(guests, access, file.storage()).await?
-        || file.name().parse::<Name>().is_ok()
-            && archives(guests, file.storage(), vec![volume_id.to_owned()]).await?.is_empty()
-    {
-        return Ok(());
-    }
-    Err(denied(&format!("'{volume_id}' may be of an earlier guest with that VMID, so it"), file.storage()))
 }
 
 /// A volume's entry in a guest's record. On a storage that is not shared, the same ID is another volume on each node.
@@ -110,7 +42,8 @@ pub(crate) async fn note_allocation(guests: &Guests, vmid: Vmid, volume: &Volume
         record.allocated.push(entry.clone());
         record.allocated.drain(..record.allocated.len().saturating_sub(ALLOCATED_MAX));
     })
-    .await
+    .await?;
+    Ok(())
 }
 
 /// Checks a volume that a login attaches or imports. It is of the present guest if that names it, or if it was allocated for it.
@@ -141,7 +74,10 @@ mod tests {
     use quorate_types::Reason;
 
     use super::*;
-    use crate::testing::{FakeStore, guests};
+    use crate::{
+        ops::backup::{archives::DUMP, earlier_guests::check_archive},
+        testing::{FakeStore, guests},
+    };
 
     /// VM 100 was created in November 2023, and VM 101 at an unknown time before its first backup then. VM 102 is being
     /// created, and nothing is known of VM 104.

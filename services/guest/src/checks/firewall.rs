@@ -17,7 +17,7 @@ use quorate_types::{GuestKind, Vmid};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, guests::Guests};
 
 /// Deadline of one call: longer than filterd allows nft to run.
 const CALL_TIMEOUT: Duration = Duration::from_secs(40);

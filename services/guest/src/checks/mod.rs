@@ -6,7 +6,7 @@ pub(crate) mod bridges;
 pub(crate) mod capacity;
 pub(crate) mod earlier_guests;
 pub(crate) mod firewall;
+pub(crate) mod foreign_volumes;
 pub(crate) mod network_trial;
 pub(crate) mod privileges;
 pub(crate) mod settings;
-pub(crate) mod storages;

@@ -11,7 +11,10 @@ use quorate_types::{Reason, Vmid};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use crate::{error::Error, registry::Guests};
+use crate::{
+    error::{Error, RegistryError},
+    guests::Guests,
+};
 
 /// The wait of a request. It ends before the deadlines of `qm start` and of a migration.
 pub(crate) const WAIT: Duration = Duration::from_secs(45);
@@ -63,7 +66,7 @@ pub(crate) async fn admit(guests: &Guests, vmid: Vmid, limit: Duration) -> Resul
             ));
         }
         if quorate_task::cancellation().run_until_cancelled(sleep(POLL_INTERVAL)).await.is_none() {
-            return Err(Error::Cancelled(vmid.get()));
+            return Err(RegistryError::Cancelled(vmid.get()).into());
         }
     }
 }

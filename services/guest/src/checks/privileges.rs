@@ -9,7 +9,7 @@ use quorate_formats::{
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, guests::Guests};
 
 /// The permissions of the user of the current task. Root has all.
 pub(crate) async fn current(guests: &Guests) -> Result<Permissions, Error> {

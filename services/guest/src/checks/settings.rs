@@ -22,7 +22,7 @@ use quorate_types::{GuestKind, Vmid};
 use super::advice;
 use crate::{
     error::{Error, HostError, VolumeError},
-    registry::Guests,
+    guests::Guests,
 };
 
 /// Fails, naming each of them, if the next start of a guest would have rejected settings.

@@ -9,12 +9,11 @@ use quorate_formats::ha::{
 use quorate_types::{GuestKind, Reason, Vmid};
 
 use crate::{
-    error::Error,
-    ha::{self, fence},
-    registry::Guests,
+    error::{Error, RegistryError},
+    guests::Guests,
 };
 
-/// The guests with an [outage](crate::registry::outages). Forgets those that this node is no longer to start.
+/// The guests with an [outage](guestd_registry::outages). Forgets those that this node is no longer to start.
 pub(super) async fn down(guests: &Guests) -> Result<Vec<Finding>, Error> {
     let mut findings = Vec::new();
     let outages = guests.outages.all();
@@ -49,17 +48,17 @@ async fn kind_if_startable(
     vmid: Vmid,
     may_be_managed: bool,
 ) -> Result<Option<GuestKind>, Error> {
-    if may_be_managed && ha::state_of(guests, vmid).await?.is_managed {
+    if may_be_managed && guests.fencing.state_of(vmid).await?.is_managed {
         return Ok(None);
     }
     match guests.load_config(vmid).await {
         Ok(loaded) => Ok((!loaded.config.flag("template")).then_some(loaded.kind)),
-        Err(Error::GuestUnknown(_) | Error::OnOtherNode { .. }) => Ok(None),
-        Err(Error::ConfigSyntax { .. }) => {
+        Err(RegistryError::GuestUnknown(_) | RegistryError::OnOtherNode { .. }) => Ok(None),
+        Err(RegistryError::ConfigSyntax { .. }) => {
             let is_vm = guests.store.get(&guests.vm_config_path(vmid)).await?.is_some();
             Ok(Some(if is_vm { GuestKind::Vm } else { GuestKind::Container }))
         }
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -74,7 +73,7 @@ pub(super) fn of_processes(guests: &Guests) -> Vec<Finding> {
         let restart = format!("run 'qm stop {vmid}' and 'qm start {vmid}' on its node");
         let vm = guests.vm(vmid).filter(|vm| vm.stuck_on.get().is_none());
         match vm.as_ref().map(|vm| vm.status()).as_deref() {
-            _ if fence::is_suspended(guests, vmid) => add(
+            _ if guests.fencing.is_suspended(vmid) => add(
                 Reason::GuestSuspended,
                 "is suspended by fencing, because the HA lease of its node expired",
                 "restore the node's quorum, its had and the guest's storages; 'ha-manager status' there shows what it waits for",
@@ -110,7 +109,7 @@ pub(super) fn of_processes(guests: &Guests) -> Vec<Finding> {
                 &remedy,
             );
         }
-        let conflict = guests.conflicts.get(vmid);
+        let conflict = guests.fencing.conflict(vmid);
         if !conflict.is_empty() {
             let remedy =
                 "bring the guest's process, configuration and lease to one node; see docs/guide/recovery.md";

@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{PING_DELAY, SILENCE_MAX};
-use crate::{ha::fence, registry::Guests};
+use crate::guests::Guests;
 
 /// From this silence on, a VM is an error. One with a task only becomes a warning, since saving a snapshot blocks QEMU.
 const HUNG: Duration = Duration::from_secs(60);
@@ -34,7 +34,7 @@ impl HangCheck {
         pings.retain(|_, ping| !ping.task.is_finished());
         for vm in guests.vmids_with_process().into_iter().filter_map(|vmid| guests.vm(vmid)) {
             let vmid = vm.vmid;
-            if vm.stuck_on.get().is_some() || vm.qmp.is_held() || fence::is_suspended(guests, vmid) {
+            if vm.stuck_on.get().is_some() || vm.qmp.is_held() || guests.fencing.is_suspended(vmid) {
                 continue;
             }
             let silence = pings.entry(vmid).or_insert_with(|| Ping::schedule(vm.qmp.clone())).sent.elapsed();

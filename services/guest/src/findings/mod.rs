@@ -6,7 +6,7 @@
 //! | `hung.rs` | QEMU processes that do not respond |
 //! | `storages.rs` | storages that are offline or nearly full |
 //!
-//! Those of backup jobs are in [`crate::jobs`], and those of replication in [`crate::replication::jobs`].
+//! Those of backup jobs are in [`crate::jobs`], and those of replication in [`guestd_replication`].
 
 mod guests;
 mod hung;
@@ -21,7 +21,7 @@ use quorate_daemon::{
 use quorate_system::System;
 
 use self::{hung::HangCheck, storages::StorageCheck};
-use crate::{jobs::JobCheck, registry::Guests, replication};
+use crate::{guests::Guests, jobs::JobCheck};
 
 /// The time from a check to the pings that it schedules. clusterd checks every 10 s, so the next check already sees a hang.
 const PING_DELAY: Duration = Duration::from_secs(3);
@@ -50,12 +50,10 @@ impl Checks {
 
     pub(crate) async fn run(self: Arc<Self>) -> Vec<Finding> {
         let guests = &*self.guests;
-        let (down, storages, jobs, replicas) = tokio::join!(
-            guests::down(guests),
-            self.storages.run(guests),
-            self.jobs.run(guests),
-            replication::jobs::findings::check(guests)
-        );
+        let (down, storages, jobs, replicas) =
+            tokio::join!(guests::down(guests), self.storages.run(guests), self.jobs.run(guests), async {
+                Ok::<_, crate::error::Error>(guestd_replication::findings(&guests.replication).await?)
+            });
         let mut findings = guests::of_processes(guests);
         findings.extend(self.hangs.run(guests));
         findings.extend(self.system.findings());

@@ -6,12 +6,12 @@ use futures_util::future::try_join_all;
 use guestd_volumes::reserve;
 use parking_lot::Mutex;
 use quorate_daemon::findings::{Finding, Severity, error, warning};
-use quorate_formats::{settings::STORAGE, storage::Storage};
+use quorate_formats::storage::{Storage, StorageKind};
 use quorate_storage::Space;
 use quorate_types::Reason;
 
 use super::{PING_DELAY, SILENCE_MAX};
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, guests::Guests};
 
 /// A directory shares its disk with other data, which is often well filled. This much suffices there, or 1% if that is more.
 const DIRECTORY_FREE_BYTES: u64 = 5 << 30;
@@ -32,7 +32,7 @@ impl StorageCheck {
         let own: Vec<&Storage> = config
             .all()
             .iter()
-            .filter(|entry| entry.is_for(&guests.node) && STORAGE.implements(&entry.kind))
+            .filter(|entry| entry.is_for(&guests.node) && entry.kind().is_supported())
             .collect();
         let probes: Vec<_> = own.iter().map(|entry| guests.storages.last_space(entry)).collect();
         let spaces = try_join_all(probes).await?;
@@ -77,10 +77,10 @@ fn offline(node: &str, name: &str, problem: &str) -> Finding {
 
 fn of_data(node: &str, entry: &Storage, space: Space, was_low: bool) -> Option<Finding> {
     let (name, total, free) = (&entry.name, space.total_bytes, space.free_bytes);
-    let default = match entry.kind.as_str() {
-        // Its volumes have all their space, so a full volume group fails no write.
-        "lvm" => 0,
-        "dir" => (total / 10).min(DIRECTORY_FREE_BYTES).max(total / 100),
+    let default = match entry.kind() {
+        // Its volumes have all their space, so a full storage fails no write.
+        kind if kind.is_thick() => 0,
+        StorageKind::Directory => (total / 10).min(DIRECTORY_FREE_BYTES).max(total / 100),
         _ => total / 10,
     };
     let reserve = reserve::configured(entry).filter(|reserve| *reserve > default);
@@ -116,7 +116,7 @@ fn of_metadata(node: &str, entry: &Storage, space: Space) -> Option<Finding> {
 
 /// `VG/POOL` of an `lvmthin` storage.
 fn thin_pool(entry: &Storage) -> Option<String> {
-    let pool = entry.settings.get("thinpool").filter(|_| entry.kind == "lvmthin")?;
+    let pool = entry.settings.get("thinpool").filter(|_| entry.kind() == StorageKind::LvmThin)?;
     Some(format!("{}/{pool}", entry.settings.get("vgname")?))
 }
 

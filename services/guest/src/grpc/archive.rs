@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::stream::{PollNext, select_with_strategy};
+use guestd_registry::{rpc::CHANNEL_CAPACITY, task::ProgressSink};
 use quorate_formats::jobs::NOTIFICATION_KEYS;
 use quorate_proto::guest::v1::{self as api, TaskEvent, archive_service_server::ArchiveService};
 use quorate_task::Spec;
@@ -13,10 +14,11 @@ use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
-use super::{ResponseStream, backup::CHANNEL_CAPACITY};
+use super::ResponseStream;
 use crate::{
     checks::access::Access,
-    error::Error,
+    error::{Error, RegistryError},
+    guests::{Guests, Task},
     jobs::single,
     ops::{
         backup::{
@@ -26,8 +28,6 @@ use crate::{
         },
         kind_of, restore,
     },
-    registry::Guests,
-    task::{ProgressSink, Task},
 };
 
 /// The messages with data that a reader may be behind.
@@ -116,7 +116,7 @@ impl ArchiveService for Service {
             (kind_of(first.r#type()), timeout_or(first.idle_timeout_ms, WRITER_TIMEOUT));
         let options = first.options.filter(|options| options.archive.is_empty()).ok_or_else(|| {
             let reason = "expected in the first message, without 'archive'".to_owned();
-            Error::InvalidField { field: "options", reason }
+            RegistryError::InvalidField { field: "options", reason }
         })?;
         let vmid = Vmid::try_from(options.vmid).map_err(Error::from)?;
         let rest = messages.map(|message| message.map(|message| message.data));

@@ -2,62 +2,28 @@
 
 use std::sync::Arc;
 
-use quorate_proto::guest::v1::{self as api, TaskEvent, backup_service_server::BackupService};
+use guestd_registry::rpc::stream_responses;
+use quorate_proto::guest::v1::{self as api, backup_service_server::BackupService};
 use quorate_types::{GuestKind, Vmid};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use tracing::Instrument as _;
 
-use super::ResponseStream;
+use super::{ResponseStream, stream_task};
 use crate::{
-    checks::{access::Access, earlier_guests},
+    checks::{access::Access, earlier_guests::administers},
     error::Error,
+    guests::{Guests, Task},
     jobs::{one_time::check_notification, single},
     ops::{
-        backup::archives,
+        backup::{archives, earlier_guests},
         clone,
         disk::{import::import_disk, move_disk::move_disk},
         restore,
     },
-    registry::Guests,
-    task::{ProgressSink, Task},
 };
-
-/// Events that a slow reader may be behind; it misses further ones, but never the end.
-pub(super) const CHANNEL_CAPACITY: usize = 256;
 
 /// Serves archives.
 pub(crate) struct Service {
     pub(crate) guests: Arc<Guests>,
-}
-
-/// Does the work, and tells what happens: events, then the end.
-pub(super) fn stream_task<T: Send + 'static>(
-    event: impl Fn(TaskEvent) -> T + Send + Sync + 'static,
-    work: impl FnOnce(ProgressSink) -> futures_util::future::BoxFuture<'static, Result<T, Error>>,
-) -> Response<ResponseStream<T>> {
-    stream_responses(|send| work(ProgressSink::new(move |update| send(event(update)))))
-}
-
-/// Like [`stream_task`], for work that builds its own responses.
-fn stream_responses<T: Send + 'static>(
-    work: impl FnOnce(Arc<dyn Fn(T) + Send + Sync>) -> futures_util::future::BoxFuture<'static, Result<T, Error>>,
-) -> Response<ResponseStream<T>> {
-    let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
-    let progress = responses.clone();
-    // Nobody may be listening.
-    let work = work(Arc::new(move |response| drop(progress.try_send(Ok(response)))));
-    let whole = async move {
-        let ended = work.await.map_err(|error| {
-            let status = Status::from(error);
-            tracing::warn!(reason = status.message(), "task failed");
-            status
-        });
-        let _ = responses.send(ended).await;
-    };
-    tokio::spawn(quorate_task::inherit(whole).in_current_span());
-    Response::new(Box::pin(ReceiverStream::new(stream)))
 }
 
 fn vmid(number: u32) -> Result<Vmid, Status> {
@@ -113,7 +79,7 @@ impl BackupService for Service {
     ) -> Result<Response<Self::CloneGuestStream>, Status> {
         let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        Ok(stream_responses(|send| {
+        Ok(stream_responses::<_, Error>(|send| {
             Box::pin(async move { clone::clone(&guests, access, request, send).await })
         }))
     }
@@ -171,8 +137,7 @@ impl BackupService for Service {
         let mut archives = archives::list(&self.guests, &request.storage, only).await?;
         let ids = archives.iter().map(|one| one.volume_id.clone()).collect();
         let earlier = earlier_guests::archives(&self.guests, &request.storage, ids).await?;
-        if !earlier.is_empty() && !earlier_guests::administers(&self.guests, access, &request.storage).await?
-        {
+        if !earlier.is_empty() && !administers(&self.guests, access, &request.storage).await? {
             archives.retain(|one| !earlier.contains(&one.volume_id));
         }
         for one in &mut archives {

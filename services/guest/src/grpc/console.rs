@@ -19,8 +19,8 @@ use super::ResponseStream;
 use crate::{
     checks::access::Access,
     error::Error,
+    guests::Guests,
     ops::console::{self, Connection, console_outcome, find_console},
-    registry::Guests,
 };
 
 /// Bytes of output in one response.

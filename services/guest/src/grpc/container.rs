@@ -9,18 +9,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{ResponseStream, backup::stream_task};
+use super::{ResponseStream, stream_task};
 use crate::{
     checks::access::Access,
     error::Error,
+    guests::{Guests, Task},
     ops::{
         clone::clone_container,
         console::{self, container::container_interfaces},
         disk::{file_systems, mount},
         restore,
     },
-    registry::Guests,
-    task::Task,
 };
 
 /// Chunks of output that a slow reader may be behind; then the command blocks.

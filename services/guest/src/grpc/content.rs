@@ -13,10 +13,10 @@ use tracing::Instrument as _;
 
 use super::{ResponseStream, run_to_completion};
 use crate::{
-    checks::{access::Access, earlier_guests},
+    checks::{access::Access, earlier_guests::administers},
     error::Error,
-    ops::disk::free,
-    registry::Guests,
+    guests::Guests,
+    ops::{backup::earlier_guests, disk::free},
 };
 
 /// Progress reports that a slow reader may be behind; it misses further ones, but never the end.
@@ -39,7 +39,7 @@ impl ContentService for Service {
         let mut contents = self.guests.contents.list_content(&storage, &content, vmid).await?;
         let ids = contents.iter().map(|one| one.volume_id.clone()).collect();
         let earlier = earlier_guests::archives(&self.guests, &storage, ids).await?;
-        if !earlier.is_empty() && !earlier_guests::administers(&self.guests, access, &storage).await? {
+        if !earlier.is_empty() && !administers(&self.guests, access, &storage).await? {
             contents.retain(|one| !earlier.contains(&one.volume_id));
         }
         for one in &mut contents {
@@ -146,7 +146,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        error::VolumeError,
+        error::{RegistryError, VolumeError},
         testing::{self, FakeStore},
     };
 
@@ -209,7 +209,7 @@ mod tests {
         }
         let script = send(named("snippets", "a.py"), Access::Full).await.unwrap().content.unwrap();
         let denied = free::delete_content(&guests, &script.volume_id, false, Access::Session).await;
-        assert!(matches!(denied, Err(Error::OperatorOnly(_))));
+        assert!(matches!(denied, Err(Error::Registry(RegistryError::OperatorOnly(_)))));
         free::delete_content(&guests, &script.volume_id, false, Access::Full).await.unwrap();
         let executable = NewFile { executable: true, ..named("snippets", "a.yml").file.unwrap() };
         assert!(matches!(

@@ -12,11 +12,12 @@ use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{ResponseStream, backup::stream_task, console, run_to_completion};
+use super::{ResponseStream, console, run_to_completion, stream_task};
 use crate::{
     admit::{self, Caller, Intent},
     checks::access::Access,
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::{
         cloud_init::{cloud_init_data, update_cloud_init},
         configure::{self, change::apply_pending, view::view_config},
@@ -27,7 +28,6 @@ use crate::{
         recover::{self, OfflineGuest},
         snapshot,
     },
-    registry::Guests,
 };
 
 /// Answers that a slow reader may be behind.
@@ -50,7 +50,7 @@ impl Service {
         };
         match self.guests.load_config(vmid).await {
             Ok(loaded) if loaded.kind != wanted => {
-                Err(Error::WrongGuestType { vmid: number, is: loaded.kind }.into())
+                Err(RegistryError::WrongGuestType { vmid: number, is: loaded.kind }.into())
             }
             // Whatever else is wrong is told by what was asked for.
             _ => Ok(vmid),
@@ -68,7 +68,7 @@ impl Service {
         match (guest.as_ref().map(|guest| guest.loaded.kind), wanted) {
             (Some(is @ GuestKind::Vm), api::GuestType::Container)
             | (Some(is @ GuestKind::Container), api::GuestType::VirtualMachine) => {
-                Err(Error::WrongGuestType { vmid: vmid.get(), is })
+                Err(RegistryError::WrongGuestType { vmid: vmid.get(), is }.into())
             }
             _ => Ok(guest),
         }
@@ -348,7 +348,7 @@ impl GuestService for Service {
         admit::check(&self.guests, (vmid, GuestKind::Vm), Intent::Observe, Caller::USER).await?;
         let vm = self.guests.running_vm(vmid)?;
         if let Some(command) = &request.command {
-            crate::replication::sync::ops::guard::check_monitor(&self.guests, vmid, command).await?;
+            guestd_replication::guard::check_monitor(&self.guests, vmid, command).await?;
         }
         let output = match request.command {
             Some(Command::Human(line)) => monitor::human_monitor(&vm, &line).await.map_err(Error::from)?,
@@ -557,9 +557,10 @@ async fn stream_statuses(
             }
             let status = match guests.status(vmid).await {
                 Ok(status) => status,
-                Err(Error::GuestUnknown(_) | Error::OnOtherNode { .. }) => {
-                    api::GuestStatus { vmid: vmid.get(), node: guests.node.clone(), ..Default::default() }
-                }
+                Err(
+                    Error::Registry(RegistryError::GuestUnknown(_))
+                    | Error::Registry(RegistryError::OnOtherNode { .. }),
+                ) => api::GuestStatus { vmid: vmid.get(), node: guests.node.clone(), ..Default::default() },
                 Err(error) if error.is_retryable() => return Err(error.into()),
                 Err(error) => guests.unreadable(vmid, &error),
             };

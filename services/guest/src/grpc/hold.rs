@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use super::run_to_completion;
 use crate::{
     boot::hold::{self, hold_guests},
-    registry::Guests,
+    guests::Guests,
 };
 
 pub(crate) struct Service(pub(crate) Arc<Guests>);

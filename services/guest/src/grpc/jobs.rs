@@ -5,11 +5,11 @@ use std::sync::Arc;
 use quorate_proto::guest::v1::{self as api, backup_job_service_server::BackupJobService};
 use tonic::{Request, Response, Status};
 
-use super::{ResponseStream, backup::stream_task, run_to_completion};
+use super::{ResponseStream, run_to_completion, stream_task};
 use crate::{
     checks::access::Access,
+    guests::Guests,
     jobs::{self, one_time},
-    registry::Guests,
 };
 
 /// Serves the backup jobs.

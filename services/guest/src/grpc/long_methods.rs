@@ -11,8 +11,8 @@ use quorate_types::{GuestKind, Vmid};
 use tonic::Status;
 
 use crate::{
-    ops::configure::boot_disk,
-    registry::{Guests, vmid},
+    guests::Guests,
+    ops::{configure::boot_disk, create::vmid},
 };
 
 /// How long a task waits for the type of its guest.

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use guestd_qemu::host::{kvm_flag, probe_cpu, qemu_version};
+use guestd_registry::owner;
+use guestd_replication::migration::clean_up_snapshots;
 use quorate_proto::guest::v1::{
     self as api, GetHostResponse, migration_support_service_server::MigrationSupportService,
 };
@@ -11,9 +13,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{ResponseStream, qmp_stream, run_to_completion};
 use crate::{
-    ops::migrate::{self, owner, source::release_source},
-    registry::Guests,
-    replication::scheduled,
+    guests::Guests,
+    ops::migrate::{self, source::release_source},
 };
 
 /// Serves migrationd.
@@ -56,7 +57,7 @@ impl MigrationSupportService for Service {
                 return Ok(api::EndMigrationResponse::default());
             }
             migrate::source::end_migration(&guests, vmid, &request.migration_id).await?;
-            scheduled::migration_ended(&guests, vmid);
+            clean_up_snapshots(&guests.replication, vmid);
             Ok(api::EndMigrationResponse { status: Some(guests.status(vmid).await?) })
         })
         .await
@@ -110,7 +111,8 @@ impl MigrationSupportService for Service {
         request: Request<api::GetOwnerRequest>,
     ) -> Result<Response<api::GetOwnerResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        run_to_completion(async move { owner::owner(&guests, Vmid::try_from(request.vmid)?).await }).await
+        run_to_completion(async move { Ok(owner::owner(&guests, Vmid::try_from(request.vmid)?).await?) })
+            .await
     }
 
     async fn resume(
@@ -128,7 +130,7 @@ impl MigrationSupportService for Service {
                 request.keep_lock,
             )
             .await?;
-            scheduled::migration_ended(&guests, vmid);
+            clean_up_snapshots(&guests.replication, vmid);
             Ok(api::ResumeResponse { status: Some(guests.status(vmid).await?) })
         })
         .await

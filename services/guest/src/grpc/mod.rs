@@ -12,27 +12,28 @@ pub(crate) mod jobs;
 pub(crate) mod long_methods;
 pub(crate) mod migration;
 mod qmp_stream;
-pub(crate) mod replication;
 pub(crate) mod storage;
 pub(crate) mod storage_config;
 pub(crate) mod storage_status;
 
-use std::pin::Pin;
-
-use tokio_stream::Stream;
+use futures_util::future::BoxFuture;
+use guestd_registry::{ResponseStream, rpc, task::ProgressSink};
+use quorate_proto::guest::v1::TaskEvent;
 use tonic::{Response, Status};
-use tracing::Instrument as _;
 
 use crate::error::Error;
 
-/// A stream of answers.
-pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
-/// Finishes what was begun also when the caller goes away: a half-started guest would be nobody's.
-pub(crate) async fn run_to_completion<T: Send + 'static>(
+/// [`rpc::run_to_completion`] with guestd's error type, which an `async` block with `?` could not infer.
+async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
-    let done = tokio::spawn(quorate_task::inherit(work).in_current_span()).await;
-    let done = done.map_err(|error| Status::internal(format!("request handler failed: {error}")))?;
-    Ok(Response::new(done?))
+    rpc::run_to_completion(work).await
+}
+
+/// The same for [`rpc::stream_task`].
+fn stream_task<T: Send + 'static>(
+    event: impl Fn(TaskEvent) -> T + Send + Sync + 'static,
+    work: impl FnOnce(ProgressSink) -> BoxFuture<'static, Result<T, Error>>,
+) -> Response<ResponseStream<T>> {
+    rpc::stream_task(event, work)
 }

@@ -8,6 +8,8 @@ use guestd_qemu::{
     qmp::{COMMAND_TIMEOUT, QmpError},
     vm::Vm,
 };
+use guestd_registry::engine::space;
+use guestd_replication::migration::before_mirror;
 use prost_types::Timestamp;
 use quorate_daemon::telemetry::chain;
 use quorate_proto::guest::v1::{
@@ -24,14 +26,12 @@ use tonic::{Status, Streaming};
 
 use super::ResponseStream;
 use crate::{
-    engine::space,
-    error::{Error, VmError},
+    error::{Error, RegistryError, VmError},
+    guests::Guests,
     ops::{
         disk::live_copy,
         migrate::{self, fd_passing::PassedSocket, flush},
     },
-    registry::Guests,
-    replication::sync::ops::migration::before_mirror,
 };
 
 /// Answers that a slow reader may be behind.
@@ -157,7 +157,7 @@ fn rejected(command: &str, description: String) -> QmpError {
 /// The error of a step that guestd adds to a command. A lost connection is no rejection: the stream reports QEMU's exit.
 fn step_error(command: &str, error: Error) -> QmpError {
     match error {
-        Error::Vm(VmError::Qmp { source: QmpError::Closed, .. }) => QmpError::Closed,
+        Error::Registry(RegistryError::Vm(VmError::Qmp { source: QmpError::Closed, .. })) => QmpError::Closed,
         error => rejected(command, chain(&error)),
     }
 }
@@ -239,7 +239,10 @@ async fn execute(
             let reject = |error| step_error(&execute, error);
             let run = async {
                 if execute == MIRROR {
-                    before_mirror(&guests, &vm, &arguments, &ended).await.map_err(reject)?;
+                    before_mirror(&guests.replication, &vm, &arguments, &ended)
+                        .await
+                        .map_err(Error::from)
+                        .map_err(reject)?;
                     mirror::begin(&vm, arguments).await.map_err(|error| reject(error.into()))?;
                     return Ok(serde_json::json!({}));
                 }

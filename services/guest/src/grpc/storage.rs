@@ -16,8 +16,8 @@ use super::{ResponseStream, run_to_completion};
 use crate::{
     checks::{access::Access, earlier_guests},
     error::Error,
+    guests::Guests,
     ops::disk,
-    registry::Guests,
 };
 
 /// Serves volumes.
@@ -139,7 +139,7 @@ impl StorageService for Service {
         let unpack =
             |volume, archive| async move { Ok(disk::files::unpack(&self.guests, &volume, archive).await?) };
         let target: VolumeId = first.volume_id.parse().map_err(Error::from)?;
-        crate::replication::sync::ops::guard::check_overwrite(&self.guests, &target).await?;
+        guestd_replication::guard::check_overwrite(&self.guests, &target).await?;
         let progress =
             Mutex::new(Progress { total: if first.archive { 0 } else { first.file_bytes }, done: 0 });
         let parts = parts.inspect_ok(|part| progress.lock().done = part.offset);

@@ -7,7 +7,7 @@ use quorate_proto::guest::v1::{self as api, storage_config_service_server::Stora
 use tonic::{Request, Response, Status};
 
 use super::{run_to_completion, storage_status::storage_status_by_node};
-use crate::{checks::access::Access, error::Error, registry::Guests};
+use crate::{checks::access::Access, error::Error, guests::Guests};
 
 /// Serves the definitions and the status of storages.
 pub(crate) struct Service {
@@ -87,6 +87,7 @@ impl StorageConfigService for Service {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::RegistryError;
 
     #[test]
     fn a_web_login_sets_and_deletes_only_listed_settings() {
@@ -100,7 +101,10 @@ mod tests {
         {
             for request in [request(key, "comment"), request("comment", key)] {
                 assert!(
-                    matches!(check_update(Access::Session, &request), Err(Error::OperatorOnly(_))),
+                    matches!(
+                        check_update(Access::Session, &request),
+                        Err(Error::Registry(RegistryError::OperatorOnly(_)))
+                    ),
                     "{key}"
                 );
                 assert!(check_update(Access::Full, &request).is_ok());

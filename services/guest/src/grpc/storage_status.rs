@@ -11,7 +11,7 @@ use quorate_types::NodeName;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, guests::Guests};
 
 /// The time for the other nodes. It is above that for which a node waits for its storages.
 const TIMEOUT: Duration = Duration::from_millis(900);

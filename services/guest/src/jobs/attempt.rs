@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use guest_core::schedule::{Ending, RunId};
+use guestd_registry::task::ProgressSink;
 use parking_lot::Mutex;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::jobs::NOTIFICATION_KEYS;
@@ -12,12 +13,11 @@ use tracing::Instrument as _;
 use crate::{
     checks::access::Access,
     error::Error,
+    guests::Guests,
     ops::backup::{
         job::{Job, is_blocked},
         plan::Plan,
     },
-    registry::Guests,
-    task::ProgressSink,
 };
 
 /// The most characters of an error that are stored.

@@ -3,27 +3,22 @@
 use quorate_client::Priority;
 use quorate_formats::{
     jobs,
-    paths::JOBS_CFG,
     settings::{JOBS, excerpt},
     syntax::{
         property,
         section::{self, Section},
-        text,
     },
 };
 use quorate_proto::guest::v1::{ConfigEntry, SetBackupJobRequest, SetBackupJobResponse};
-use quorate_types::Vmid;
 
 use super::view::pool_members;
 use crate::{
     checks::access::Access,
     error::Error,
-    ops::{backup::plan::ROOT_KEYS, configure::change::digest},
-    registry::Guests,
+    guests::{Guests, job_file::change_jobs},
+    ops::backup::plan::ROOT_KEYS,
 };
 
-/// Attempts of a change that conflicts with another one.
-const ATTEMPTS: usize = 8;
 /// The section type of a backup job.
 const KIND: &str = "vzdump";
 /// The keys of each way to select guests.
@@ -69,52 +64,6 @@ pub(crate) async fn delete_backup_job(guests: &Guests, id: &str) -> Result<(), E
     change_jobs(guests, "", remove).await?;
     guests.cluster_log(Priority::Info, format!("backup job '{id}' was deleted")).await;
     Ok(())
-}
-
-/// Removes a VMID from the exclusions of these jobs.
-pub(crate) async fn end_exclusions(guests: &Guests, vmid: Vmid, ids: &[String]) -> Result<(), Error> {
-    let include = |content: &str| {
-        let mut file = section::parse(content).map_err(Error::JobConfig)?;
-        for job in file.iter_mut().filter(|job| ids.contains(&job.name)) {
-            let Some(list) = job.get("exclude").map(str::to_owned) else { continue };
-            let others: Vec<&str> =
-                text::list(&list).filter(|item| item.parse::<u32>().ok() != Some(vmid.get())).collect();
-            job.set("exclude", &others.join(","));
-            // `exclude` alone also selects all other guests.
-            if others.is_empty() {
-                job.set("all", "1");
-            }
-        }
-        Ok(file.to_string())
-    };
-    change_jobs(guests, "", include).await?;
-    for id in ids {
-        let message =
-            format!("backup job '{id}' no longer excludes VMID {vmid}, which a new guest has taken");
-        guests.cluster_log(Priority::Warning, message).await;
-    }
-    Ok(())
-}
-
-async fn change_jobs(
-    guests: &Guests,
-    expected_digest: &str,
-    change: impl Fn(&str) -> Result<String, Error>,
-) -> Result<(), Error> {
-    for _ in 0..ATTEMPTS {
-        let file = guests.store.get_linearizable(JOBS_CFG).await?;
-        let (content, version) = file.map(|file| (file.content, file.version)).unwrap_or_default();
-        if !expected_digest.is_empty() && expected_digest != digest(&content) {
-            break;
-        }
-        let text = change(&String::from_utf8_lossy(&content))?;
-        match guests.store.put(JOBS_CFG, text, Some(version)).await {
-            Ok(_) => return Ok(()),
-            Err(error) if error.is_conflict() => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Err(Error::JobsChanged)
 }
 
 /// The text of the file after a request.

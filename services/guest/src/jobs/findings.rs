@@ -20,7 +20,7 @@ use quorate_formats::{
         record::{DIRECTORY, RunResult},
     },
     paths::{JOBS_CFG, USER_CFG},
-    settings::{STORAGE, excerpt},
+    settings::excerpt,
     storage::StorageConfig,
 };
 use quorate_proto::guest::v1::BackupRequest;
@@ -31,7 +31,7 @@ use super::{
     report::name_guests,
     view::{Records, View},
 };
-use crate::{error::Error, ops::backup::plan::read_defaults, registry::Guests};
+use crate::{error::Error, guests::Guests, ops::backup::plan::read_defaults};
 
 /// Caches the records. The scheduler's copy is up to half a minute old, and older without quorum.
 #[derive(Default)]
@@ -97,7 +97,7 @@ impl JobCheck {
         if valid.is_empty() {
             return Ok(findings);
         }
-        if guests.metrics.jobs.is_stalled() {
+        if guests.job_metrics.is_stalled() {
             let (reason, remedy) =
                 ("the node cannot schedule backups", "remove the cause, which 'pvecm log' shows");
             findings.push(error(Reason::BackupJobBlocked, &guests.node, "", reason, remedy));
@@ -157,7 +157,7 @@ pub(super) fn covers(
 fn of_storage(id: &str, name: &str, selected: &[Guest<'_>], storages: &StorageConfig) -> Option<Finding> {
     let (fault, remedy) = match storages.get(name) {
         None => ("does not exist".to_owned(), "add it with 'pvesm add'".to_owned()),
-        Some(entry) if !STORAGE.implements(&entry.kind) || !entry.capabilities().has_files => {
+        Some(entry) if !entry.kind().is_supported() || !entry.capabilities().has_files => {
             ("cannot hold backups".to_owned(), "replace it with a directory or a share".to_owned())
         }
         Some(entry) if !entry.content().contains(&"backup") => {

@@ -14,7 +14,7 @@ use super::{
     findings::covers,
     view::{Records, View},
 };
-use crate::{error::Error, ops::backup::plan::read_defaults, registry::Guests};
+use crate::{error::Error, guests::Guests, ops::backup::plan::read_defaults};
 
 /// The backup jobs of the cluster.
 pub(crate) async fn backup_jobs(guests: &Guests) -> Result<ListBackupJobsResponse, Error> {

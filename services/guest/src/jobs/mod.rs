@@ -39,12 +39,9 @@ use self::{
     report::Reporter,
     view::{Records, View},
 };
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, guests::Guests};
 
-pub(crate) use self::{
-    findings::{JobCheck, note_manual_backup},
-    report::JobMetrics,
-};
+pub(crate) use self::findings::JobCheck;
 
 /// The longest pause between two rounds. It bounds how late the other nodes' results and absences are noticed.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -90,7 +87,7 @@ pub(crate) async fn run(guests: Arc<Guests>, stopping: CancellationToken, ended:
             changes = changes.resubscribe();
             let round = driver.round(!stopping.is_cancelled()).await;
             let failure = round.as_ref().err().map(|error| chain(error));
-            driver.reporter.note_round(&driver.guests.metrics.jobs, failure, Instant::now());
+            driver.reporter.note_round(&driver.guests.job_metrics, failure, Instant::now());
             driver.reporter.flush(&driver.guests).await;
             let pause = round.unwrap_or_else(|error| {
                 tracing::debug!(error = chain(&error), "cannot schedule the backup jobs; will retry");
@@ -138,7 +135,7 @@ impl Driver {
         // The store is writable without quorumd only on a standalone node.
         let nodes = match if self.has_jobs { guests.cluster_nodes().await } else { Ok(Default::default()) } {
             // All other nodes would count as offline, and their runs as missed.
-            Err(error) if guests.root.corosync_conf().exists() => return Err(error),
+            Err(error) if guests.root.corosync_conf().exists() => return Err(error.into()),
             nodes => nodes.unwrap_or_default(),
         };
         let online: BTreeSet<String> =
@@ -155,7 +152,7 @@ impl Driver {
         if may_start && self.active.is_none() && self.closing.is_none() {
             is_settled &= self.start_next(&view).await?;
         }
-        guests.metrics.jobs.set(&view, &self.records);
+        guests.job_metrics.set(&view, &self.records);
 
         let next = self.scheduler.next_deadline(self.records.of(&view));
         let until = |time: i64| {
@@ -249,7 +246,7 @@ impl Driver {
     async fn commit(&mut self, vmid: Vmid, update: Update) -> Result<bool, Error> {
         let is_written = self.records.write(&self.guests, vmid, update.record).await?;
         if is_written {
-            self.reporter.note_outcomes(&self.guests.metrics.jobs, vmid, update.reports);
+            self.reporter.note_outcomes(&self.guests.job_metrics, vmid, update.reports);
         }
         Ok(is_written)
     }

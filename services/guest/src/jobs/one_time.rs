@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use guestd_registry::task::ProgressSink;
 use quorate_formats::{
     jobs::NOTIFICATION_KEYS,
     settings::{JOBS, Support, excerpt},
@@ -12,13 +13,12 @@ use quorate_types::Vmid;
 use super::view::pool_members;
 use crate::{
     checks::access::Access,
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::backup::{
         job::Job,
         plan::{Plan, check_settings},
     },
-    registry::Guests,
-    task::ProgressSink,
 };
 
 /// Backs up the selected guests of this node.
@@ -33,10 +33,11 @@ pub(crate) async fn run(
     let options = request.options.unwrap_or_default();
     check_notification(&options.notification)?;
     if options.vmid != 0 {
-        return Err(Error::InvalidField {
+        return Err(RegistryError::InvalidField {
             field: "options.vmid",
             reason: "expected 0; use vmids".to_owned(),
-        });
+        }
+        .into());
     }
     let plan = Plan::of_request(guests, &options, further, access).await?;
     let mut job = Job::new(guests, plan, local.iter().copied().collect(), progress);
@@ -59,9 +60,9 @@ async fn back_up_all(job: &mut Job, vmids: BTreeSet<Vmid>) -> Result<Vec<Archive
     let cancellation = quorate_task::cancellation();
     for vmid in vmids {
         if cancellation.is_cancelled() {
-            return Err(Error::Cancelled(vmid.get()));
+            return Err(RegistryError::Cancelled(vmid.get()).into());
         }
-        match job.manual_backup(vmid).await {
+        match super::single::manual_backup(job, vmid).await {
             Ok(archive) => archives.push(archive),
             Err(error) => {
                 let line = job.log_failure(vmid, &error);
@@ -95,7 +96,7 @@ async fn select(guests: &Guests, request: &RunBackupJobRequest) -> Result<(BTree
         _ => {
             let reason =
                 "expected exactly one of a list of VMIDs, 'pool' and 'all' (with an optional 'exclude')";
-            return Err(Error::InvalidField { field: "vmids", reason: reason.to_owned() });
+            return Err(RegistryError::InvalidField { field: "vmids", reason: reason.to_owned() }.into());
         }
     };
     let remote = placements.iter().filter(|(_, placement)| placement.node != guests.node);
@@ -117,7 +118,7 @@ pub(crate) fn check_notification(settings: &[ConfigEntry]) -> Result<(), Error> 
         excerpt(key),
         excerpt(value)
     );
-    Err(Error::InvalidField { field: "notification", reason })
+    Err(RegistryError::InvalidField { field: "notification", reason }.into())
 }
 
 /// Validates the hints and the overrides. The gateway does not inspect them, so none may select a storage or a policy.
@@ -131,7 +132,7 @@ fn further_settings(request: &RunBackupJobRequest, access: Access) -> Result<Vec
     let check = |field, entries: &[ConfigEntry], is_allowed: fn(&str) -> bool| {
         if let Some(entry) = entries.iter().find(|entry| !is_allowed(&entry.key)) {
             let reason = format!("'{}' is not supported in a one-time job", excerpt(&entry.key));
-            return Err(Error::InvalidField { field, reason });
+            return Err(RegistryError::InvalidField { field, reason }.into());
         }
         check_settings(field, entries.to_vec(), access)
     };

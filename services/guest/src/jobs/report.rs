@@ -3,15 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    sync::atomic::AtomicU64,
     time::{Duration, Instant},
 };
 
 use jiff::{Timestamp, tz::TimeZone};
-use prometheus_client::{
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
-    registry::Registry,
-};
 use quorate_client::Priority;
 use quorate_formats::{
     jobs::{
@@ -23,23 +18,12 @@ use quorate_formats::{
 use quorate_types::Vmid;
 
 use super::view::{Records, View};
-use crate::registry::Guests;
+use crate::guests::{Guests, JobMetrics};
 
 /// The most guests that one log entry names.
 const NAMED_MAX: usize = 20;
 /// Rounds that fail for less than this, as during a change of the membership, are not reported.
 const STALL_TIME: Duration = Duration::from_secs(60);
-
-type Label = [(&'static str, &'static str); 1];
-
-/// Metrics of the backup jobs, prefix `guest_backup_`.
-#[derive(Debug, Default)]
-pub(crate) struct JobMetrics {
-    jobs: Family<Label, Gauge<u64, AtomicU64>>,
-    results: Family<Label, Gauge<u64, AtomicU64>>,
-    runs: Family<Label, Counter>,
-    stalled: Gauge<u64, AtomicU64>,
-}
 
 /// Collects the log entries of one round, so that a node's failure does not take one entry for each of its guests.
 #[derive(Default)]
@@ -54,29 +38,6 @@ pub(super) struct Reporter {
 }
 
 impl JobMetrics {
-    /// Registers them below guestd's prefix. Every series exists from the start.
-    pub(crate) fn register(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
-        let help =
-            "Enabled backup jobs of the cluster; an invalid one does not run, and `pvesm jobs` has the cause";
-        registry.register("backup_jobs", help, metrics.jobs.clone());
-        let help = "Pairs of backup job and guest in the cluster by the result of their last run; failed and missed should be 0";
-        registry.register("backup_job_results", help, metrics.results.clone());
-        registry.register(
-            "backup_job_runs",
-            "Runs of backup jobs whose result this node recorded",
-            metrics.runs.clone(),
-        );
-        let help =
-            "1 if this node has been unable to schedule backups for a minute; `pvecm log` has the cause";
-        registry.register("backup_scheduler_stalled", help, metrics.stalled.clone());
-        metrics.set_counts(0, 0, &[]);
-        for result in RunResult::ALL {
-            metrics.runs.get_or_create(&[("result", result.as_str())]).inc_by(0);
-        }
-        metrics
-    }
-
     /// Updates the gauges. A file that cannot be parsed counts as one invalid job.
     pub(super) fn set(&self, view: &View, records: &Records) {
         let enabled = view.definitions.iter().flatten().filter(|definition| definition.is_enabled);
@@ -89,16 +50,6 @@ impl JobMetrics {
     /// Whether the scheduler's rounds have failed for [`STALL_TIME`].
     pub(super) fn is_stalled(&self) -> bool {
         self.stalled.get() != 0
-    }
-
-    fn set_counts(&self, valid: usize, invalid: usize, results: &[RunResult]) {
-        for (state, count) in [("valid", valid), ("invalid", invalid)] {
-            self.jobs.get_or_create(&[("state", state)]).set(count as u64);
-        }
-        for result in RunResult::ALL {
-            let count = results.iter().filter(|found| **found == result).count();
-            self.results.get_or_create(&[("result", result.as_str())]).set(count as u64);
-        }
     }
 }
 

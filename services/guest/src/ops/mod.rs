@@ -8,6 +8,8 @@
 //! | `clone/`, `snapshot/`, `backup/`, `restore/` | copies of a guest |
 //! | `disk/` | import, move, resize, unlink, rescan and templates |
 //! | `migrate/`, `recover.rs` | both sides of a migration; taking over from an offline node |
+//! | `supervisor/`, `status.rs` | watching the guests' processes, and reattaching to them; the state that the API reports |
+//! | `steps/` | the steps with which the engine undoes or completes an operation |
 //! | `console/` | displays, serial ports and sessions in containers |
 //!
 //! In each folder, `vm` and `container` hold what differs between the two. A VM start goes through `power/mod.rs`,
@@ -26,6 +28,9 @@ pub(crate) mod recover;
 pub(crate) mod restore;
 mod setup;
 pub(crate) mod snapshot;
+mod status;
+mod steps;
+pub(crate) mod supervisor;
 
 use quorate_proto::guest::v1::GuestType;
 use quorate_types::GuestKind;

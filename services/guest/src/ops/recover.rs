@@ -1,5 +1,12 @@
 //! The guests of an offline node: editing them, and taking them over once the operator has confirmed that the node is off.
 
+use guestd_fencing::Identity;
+use guestd_registry::{
+    Change, LoadedConfig, Write, Writer, lease,
+    offline::{remove_ended_lock, require_off},
+    parse_config, tool,
+};
+use guestd_replication::takeover as replica;
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::{
     client::{DEADLINE, daemon_channel, deadline},
@@ -14,7 +21,6 @@ use quorate_formats::{
     ha::status::{self as ha_status, AgentState, AgentStatus},
     paths,
 };
-use quorate_pki::probe::{self, Evidence, Witness};
 use quorate_proto::{
     guest::v1::{ConfigEntry, SetConfigRequest, SetConfigResponse, VolumeDeletion},
     ha::v1::{
@@ -28,8 +34,8 @@ use tonic::Code;
 use crate::{
     admit::{Caller, Intent, check_config, check_digest},
     checks::{access::Access, settings},
-    error::Error,
-    ha,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::{
         cloud_init,
         configure::{
@@ -38,16 +44,8 @@ use crate::{
             vm::resolve_value,
         },
         disk::templates,
-        migrate,
     },
-    registry::{Guests, LoadedConfig, lease, parse_config, stray::Identity},
-    replication::store::{self, Read},
 };
-
-/// The command for a kind of guest.
-pub(crate) fn tool(kind: GuestKind) -> &'static str {
-    if kind == GuestKind::Container { "pct" } else { "qm" }
-}
 
 /// A guest whose owner is not in the ring.
 pub(crate) struct OfflineGuest {
@@ -151,10 +149,10 @@ pub(crate) async fn set_offline_config(
     apply_changes(&mut config, &resolved, delete, may_run);
     cloud_init::complete(vmid, &mut config, entries)?;
     quorate_formats::guest::cloud_init::pending::record(&loaded.config, &mut config);
-    let text = config.to_string();
-    transaction.put(guest.path(), text.clone(), Some(loaded.version));
-    commit_offline(guests, vmid, transaction).await?;
-    let (digest, pending) = (guests.written_digest(&guest.path(), &text).await, config.pending_keys());
+    let write = Write::new(Writer::Failover { vmid, owner: &guest.node }, loaded, Change::Replace(&config));
+    guests.write(write.with(transaction)).await.map_err(RegistryError::modified(vmid))?;
+    let (digest, pending) =
+        (guests.written_digest(&guest.path(), &config.to_string()).await, config.pending_keys());
     let mut warnings = settings::warnings_of(loaded.kind, entries);
     if may_run && !pending.is_empty() {
         warnings.push(format!(
@@ -207,7 +205,7 @@ pub(crate) async fn take_over(
         Some(holder) if holder == node => transaction.delete(lease_file::path(vmid), Some(lease_version)),
         _ if guest.is_none() => return Ok(None),
         Some(holder) if holder != guests.node => {
-            return Err(Error::LeaseHeld { vmid: vmid.get(), node: holder });
+            return Err(RegistryError::LeaseHeld { vmid: vmid.get(), node: holder }.into());
         }
         _ => transaction.check(lease_file::path(vmid), lease_version),
     }
@@ -215,35 +213,34 @@ pub(crate) async fn take_over(
         return Err(guest.unreachable("start"));
     }
     is_off?;
-    match guest {
+    let (owner, loaded, config) = match guest {
         Some(guest) => {
-            let (kind, mut config) = (guest.loaded.kind, guest.loaded.config.clone());
+            let mut config = guest.loaded.config.clone();
             // A stray instance continues with the hardware that it has.
             if !is_stray(guests, vmid) {
                 warnings = prepare_takeover(guests, &guest, &mut config, caller, &mut transaction).await?;
-            } else if let Some(identity) = Identity::of(guests, vmid).await
-                && identity.differs_from(guests, &config).await?
+            } else if let Some(identity) = Identity::of(&guests.registry, vmid).await
+                && identity.differs_from(&guests.registry, &config).await?
             {
-                return Err(Error::Running(vmid.get()));
-            } else if store::sync_record(guests, vmid, Read::Local).await?.is_some() {
-                ha::replica::promote(guests, (vmid, &config), node, &mut transaction).await?;
+                return Err(RegistryError::Running(vmid.get()).into());
+            } else if replica::is_synchronous(guests, vmid).await? {
+                replica::promote(guests, (vmid, &config), node, &mut transaction).await?;
             }
-            guests.store.ensure_dir(&paths::guest_directory(&guests.node, kind)).await?;
-            transaction.put(guest.path(), config.to_string(), Some(guest.loaded.version));
-            transaction.rename(guest.path(), guests.config_path(kind, vmid));
+            (node, guest.loaded, Some(config))
         }
         // The configuration was moved here by hand.
         None => {
             let loaded = guests.load_config(vmid).await?;
             check_config(vmid, &loaded.config, Intent::Configure, caller)?;
-            transaction.check(guests.config_path(loaded.kind, vmid), loaded.version);
+            (guests.node.as_str(), loaded, None)
         }
-    }
+    };
     if !is_stray(guests, vmid) {
-        ha::takeover::declare(guests, vmid, &mut transaction).await?;
+        guests.fencing.declare_takeover(vmid, &mut transaction).await?;
     }
-    commit_offline(guests, vmid, transaction).await?;
-    guests.notify_changed(vmid);
+    let change = Change::Move { to: &guests.node, config: config.as_ref() };
+    let write = Write::new(Writer::Failover { vmid, owner }, &loaded, change).with(transaction);
+    guests.write(write).await.map_err(RegistryError::modified(vmid))?;
     let message =
         format!("guest {vmid} was taken over from node '{node}', which was confirmed to be powered off");
     guests.cluster_log(Priority::Notice, message).await;
@@ -253,43 +250,9 @@ pub(crate) async fn take_over(
     Ok(Some(warnings))
 }
 
-/// Rejects the operator's word that a node is powered off if that node answers.
-pub(crate) async fn require_off(guests: &Guests, vmid: Vmid, node: &str) -> Result<(), Error> {
-    let found = probe::find(&guests.store, &guests.root, &[node.to_owned()], Evidence::Running).await;
-    let Some(Witness { node, address }) = found else { return Ok(()) };
-    let message = format!(
-        "cannot recover guest {vmid}: node '{node}' is not powered off, as it answers at {address}; nothing was changed; \
-         repair its connection to the ring, or power it off"
-    );
-    Err(status::error(Code::FailedPrecondition, Reason::NodeAnswers, message, [("node", node)]).into())
-}
-
 /// Whether the guest has a process here that was reported as stray.
 pub(crate) fn is_stray(guests: &Guests, vmid: Vmid) -> bool {
-    guests.is_running(vmid) && !guests.conflicts.get(vmid).is_empty()
-}
-
-/// Commits a change of an offline node's guest.
-pub(crate) async fn commit_offline(
-    guests: &Guests,
-    vmid: Vmid,
-    transaction: Transaction,
-) -> Result<(), Error> {
-    match guests.store.transact(transaction).await {
-        Err(error) if error.is_conflict() => Err(Error::DigestMismatch(vmid.get())),
-        result => Ok(result.map(drop)?),
-    }
-}
-
-/// Removes the lock of an operation that has ended with its node, and leaves the disks intact.
-pub(crate) fn remove_ended_lock(config: &mut VmConfig) {
-    // Without a volume, `create` marks the placeholder of a new guest.
-    let was_moving =
-        config.lock() == Some("create") && references::active(config).iter().any(|one| one.is_attached());
-    if was_moving || matches!(config.lock(), Some("backup" | "migrate" | "clone")) {
-        config.remove("lock");
-        config.remove(migrate::ID);
-    }
+    guests.is_running(vmid) && !guests.fencing.conflict(vmid).is_empty()
 }
 
 /// Turns `config` into the one with which the guest starts here, and returns warnings. Rejects a guest that needs its node:
@@ -306,7 +269,7 @@ async fn prepare_takeover(
     check_config(vmid, config, Intent::Configure, caller)?;
     keeping_volumes(config, |config| apply_supported_pending(kind, config));
     let storages = guests.storages.storage_config().await?;
-    let promoted = ha::replica::promote(guests, (vmid, config), node, transaction).await?;
+    let promoted = replica::promote(guests, (vmid, config), node, transaction).await?;
     let has_replica = promoted.is_some();
     let (mut warnings, mut obstacles) = (Vec::from_iter(promoted.and_then(|it| it.warning)), Vec::new());
     let is_readable = |one: &Reference| {
@@ -353,7 +316,7 @@ async fn prepare_takeover(
 
 /// What keeps HA from running a guest on this node.
 async fn ha_obstacles(guests: &Guests, vmid: Vmid) -> Result<Vec<String>, Error> {
-    if !ha::state_of(guests, vmid).await?.is_managed {
+    if !guests.fencing.state_of(vmid).await?.is_managed {
         return Ok(Vec::new());
     }
     if guests.store.get(quorate_formats::ha::disarm::PATH).await?.is_some() {

@@ -21,7 +21,7 @@ use quorate_proto::{
 use quorate_types::{GuestKind, NodeName, Reason, Vmid};
 use tonic::{Code, Request, Status};
 
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, guests::Guests};
 
 /// Deadline of one step. The longest is the check and growth of a container's file system.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);

@@ -28,7 +28,7 @@ pub fn device_and_free_bytes(path: &Path) -> io::Result<(u64, u64)> {
 }
 
 /// Returns once a storage on which the operation has an uncommitted volume or file is down to its reserve.
-pub(super) async fn watch_operation(
+pub async fn watch_operation(
     registry: &Registry,
     operation: &Operation,
     progress: impl Fn() -> Progress + Copy,

@@ -108,7 +108,8 @@ impl<'a> Write<'a> {
         Self { permissions, ..self }
     }
 
-    fn vmid(&self) -> Vmid {
+    /// The guest.
+    pub fn vmid(&self) -> Vmid {
         match self.writer {
             Writer::Owner(access) => access.vmid(),
             Writer::Failover { vmid, .. } => vmid,

@@ -7,6 +7,7 @@ mod vote;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use guestd_replication::shutdown;
 use quorate_daemon::{HostPower, ServiceManager, host_power};
 use quorate_formats::guest::startup::{self, Startup};
 use quorate_task::{ROOT, Spec, Task};
@@ -17,9 +18,8 @@ use super::onboot;
 use crate::{
     admit::Caller,
     error::Error,
-    ha::fence::{is_fenced, kill_fenced},
+    guests::Guests,
     ops::power::{hookscript, stop},
-    registry::Guests,
 };
 
 /// Time on top of a guest's timeout, for the forced stop and the cleanup.
@@ -40,15 +40,15 @@ pub(crate) async fn run(guests: &Arc<Guests>, manager: &ServiceManager) {
     guests.tasks.end_restarts();
     // A VM that was frozen when this daemon started is not among the running ones.
     for vmid in guests.vms.hung_vmids() {
-        kill_fenced(guests, vmid);
+        guests.fencing.kill_fenced(vmid);
     }
     if !guests.running_vmids().is_empty() {
         shut_down_all(guests, manager).await;
     }
     manager.needs_time(MARGIN);
-    crate::replication::sync::leave(guests).await;
-    manager.needs_time(crate::replication::scheduled::LEAVE_WAIT + MARGIN);
-    crate::replication::scheduled::leave(guests).await;
+    shutdown::detach_replicas(&guests.replication).await;
+    manager.needs_time(shutdown::LAST_RUNS_WAIT + MARGIN);
+    shutdown::send_last_writes(&guests.replication).await;
     vote::keep(guests, manager).await;
 }
 
@@ -131,7 +131,7 @@ async fn shut_down(guests: &Guests, vmid: Vmid, timeout: Duration) -> Option<Str
 }
 
 async fn power_down(guests: &Guests, vmid: Vmid, timeout: Duration) -> Result<bool, Error> {
-    if is_fenced(guests, vmid) {
+    if guests.fencing.is_fenced(vmid) {
         // Another node may have taken it over, so it must not run again.
         return stop::stop(guests, vmid, Caller::HA.skipping_lock()).await;
     }

@@ -9,6 +9,7 @@
 
 use std::time::{Duration, Instant};
 
+use guestd_registry::members::is_member;
 use quorate_client::quorum;
 use quorate_daemon::ServiceManager;
 use quorate_formats::{
@@ -20,10 +21,7 @@ use quorate_formats::{
 };
 
 use super::MARGIN;
-use crate::{
-    error::Error,
-    registry::{Guests, members::is_member},
-};
+use crate::{error::Error, guests::Guests};
 
 /// How long to wait for a node with HA guests to begin its own shutdown.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -138,11 +136,13 @@ async fn dependents(guests: &Guests) -> Result<Vec<Dependent>, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::RegistryError;
 
     #[tokio::test]
     async fn one_failed_query_does_not_end_the_wait() {
         let dependent = || Dependent::new("hp2", &AgentStatus::default(), 1);
-        let mut results = [Err(Error::Unavailable("timeout".to_owned())), Ok(vec![dependent()])].into_iter();
+        let mut results =
+            [Err(RegistryError::Unavailable("timeout".to_owned()).into()), Ok(vec![dependent()])].into_iter();
         assert_eq!(retried(|| std::future::ready(results.next().unwrap())).await, [dependent()]);
     }
 

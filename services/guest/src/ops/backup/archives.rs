@@ -14,7 +14,10 @@ use quorate_storage::content::is_protected;
 use quorate_types::Vmid;
 
 use super::plan::Plan;
-use crate::{error::Error, registry::Guests};
+use crate::{
+    error::{Error, RegistryError},
+    guests::Guests,
+};
 
 /// Maximum size of an archive's notes, in bytes.
 pub(crate) const NOTES_MAX: usize = 64 << 10;
@@ -39,7 +42,7 @@ pub(crate) struct Destination {
 /// Parses a retention policy.
 pub(super) fn parse_retention(text: &str) -> Result<Retention, Error> {
     text.parse::<Retention>()
-        .map_err(|why| Error::InvalidField { field: "prune_backups", reason: why.to_string() })
+        .map_err(|why| RegistryError::InvalidField { field: "prune_backups", reason: why.to_string() }.into())
 }
 
 /// Resolves the destination of a backup.
@@ -71,7 +74,7 @@ pub(super) async fn destination(guests: &Guests, plan: &Plan) -> Result<Destinat
         {
             let reason =
                 format!("'{}' is not a directory on this node; expected an absolute path", request.directory);
-            return Err(Error::InvalidField { field: "directory", reason });
+            return Err(RegistryError::InvalidField { field: "directory", reason }.into());
         }
         (directory, None, requested)
     };

@@ -9,6 +9,7 @@ use guestd_container::{
     stage::{self, Located},
     volumes::{self, Destination},
 };
+use guestd_registry::engine::space::{device_and_free_bytes, temporary_limit};
 use guestd_volumes::{Held, ScratchFile};
 use quorate_formats::{
     guest::{
@@ -24,14 +25,11 @@ use super::{
     relay::{self, Chunks, Relay},
     run::Dump,
     stop_mode, tar, unused,
-    vma_writer::CopyError,
 };
 use crate::{
-    engine::space::{device_and_free_bytes, temporary_limit},
-    error::{Error, VolumeError},
+    error::{CopyError, Error, RegistryError, VolumeError},
+    guests::{Guests, Task},
     ops::{power::start::check_restart, snapshot},
-    registry::Guests,
-    task::Task,
 };
 
 pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> Result<(), Error> {
@@ -168,7 +166,7 @@ async fn switch_to_copies(
         one.mount.is_read_only = false;
     }
     let copied = task.cancelled.run_until_cancelled(guests.containers.copy_images(vmid, &copies)).await;
-    copied.ok_or(Error::Cancelled(vmid.get()))??;
+    copied.ok_or(RegistryError::Cancelled(vmid.get()))??;
     pause.end().await;
     task.progress
         .log(format!("point-in-time copy of the volumes taken in {} ms", began.elapsed().as_millis()));

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use guestd_registry::task::ProgressSink;
 use quorate_daemon::telemetry::chain;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use tokio::{
@@ -24,9 +25,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::plan::Plan;
-use crate::{
-    checks::access::Access, error::Error, ops::power::hookscript, registry::Guests, task::ProgressSink,
-};
+use crate::{checks::access::Access, error::Error, guests::Guests, ops::power::hookscript};
 
 /// The limit of a phase that may copy archives.
 const LONG: Duration = Duration::from_secs(24 * 3600);

@@ -15,7 +15,7 @@ use quorate_formats::guest::{
 
 use crate::{
     error::{Error, VolumeError},
-    registry::Guests,
+    guests::Guests,
 };
 
 /// QEMU rounds the size of an image up to this.

@@ -4,23 +4,23 @@
 
 use std::sync::Arc;
 
+use guestd_registry::task::ProgressSink;
 use quorate_daemon::telemetry::chain;
-use quorate_proto::guest::v1::{Archive, BackupRequest};
+use quorate_proto::guest::v1::Archive;
 use quorate_types::Vmid;
 
 use super::{archives::destination, hook::Hook, plan::Plan, run, stream::Outlet};
 use crate::{
-    error::Error,
-    registry::Guests,
-    task::{ProgressSink, Task},
+    error::{Error, RegistryError},
+    guests::{Guests, Task},
 };
 
 /// The part of a job that one recorded task runs.
 pub(crate) struct Job {
-    pub(super) guests: Arc<Guests>,
-    pub(super) plan: Plan,
+    pub(crate) guests: Arc<Guests>,
+    pub(crate) plan: Plan,
     /// Receives the archive instead of a file.
-    pub(super) outlet: Option<Outlet>,
+    pub(crate) outlet: Option<Outlet>,
     pub(crate) progress: ProgressSink,
     /// The guests, until the first log line has named them. A request that is rejected before that leaves no task.
     unannounced: Option<Vec<Vmid>>,
@@ -30,7 +30,10 @@ pub(crate) struct Job {
 pub(crate) fn is_blocked(error: &Error) -> bool {
     matches!(
         error,
-        Error::Locked { .. } | Error::TaskRunning(_) | Error::OnOtherNode { .. } | Error::GuestUnknown(_)
+        Error::Registry(RegistryError::Locked { .. })
+            | Error::Registry(RegistryError::TaskRunning(_))
+            | Error::Registry(RegistryError::OnOtherNode { .. })
+            | Error::Registry(RegistryError::GuestUnknown(_))
     )
 }
 
@@ -125,16 +128,6 @@ impl Job {
     pub(crate) async fn backup(&mut self, vmid: Vmid) -> Result<Archive, Error> {
         let mut task = Task::begin(&self.guests, vmid, self.progress.clone())?;
         Box::pin(run::backup(self, &mut task, vmid)).await
-    }
-
-    /// Like [`Self::backup`], outside a schedule. A stored archive then makes up for a failed scheduled run.
-    pub(crate) async fn manual_backup(&mut self, vmid: Vmid) -> Result<Archive, Error> {
-        let archive = self.backup(vmid).await?;
-        if self.outlet.is_none() {
-            let request = BackupRequest { vmid: vmid.get(), ..self.plan.request.clone() };
-            crate::jobs::note_manual_backup(&self.guests, &request).await;
-        }
-        Ok(archive)
     }
 
     /// Logs a guest's failure, unless the log is still empty.

@@ -17,6 +17,7 @@ pub(crate) mod archives;
 mod checksum;
 pub(crate) mod compression;
 mod container;
+pub(crate) mod earlier_guests;
 mod hook;
 mod host_disk;
 pub(crate) mod job;

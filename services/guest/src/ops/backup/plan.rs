@@ -13,8 +13,8 @@ use quorate_proto::guest::v1::{BackupMode, BackupRequest, Compression, ConfigEnt
 use super::tar::Exclusions;
 use crate::{
     checks::{access::Access, privileges},
-    error::Error,
-    registry::Guests,
+    error::{Error, RegistryError},
+    guests::Guests,
 };
 
 /// The keys that name host paths.
@@ -35,7 +35,7 @@ const MODES: [(&str, BackupMode); 3] =
 #[derive(Clone)]
 pub(crate) struct Plan {
     /// The basic options; its VMID is unused.
-    pub(super) request: BackupRequest,
+    pub(crate) request: BackupRequest,
     /// All options.
     settings: Section,
     pub(super) access: Access,
@@ -65,7 +65,7 @@ pub(crate) fn check_settings(
     entries: Vec<ConfigEntry>,
     access: Access,
 ) -> Result<Vec<(String, String)>, Error> {
-    let invalid = |reason| Err(Error::InvalidField { field, reason });
+    let invalid = |reason| Err(RegistryError::InvalidField { field, reason }.into());
     if entries.len() > SETTINGS_MAX {
         return invalid(format!("too many: the limit is {SETTINGS_MAX}"));
     }
@@ -107,7 +107,7 @@ impl Plan {
         }
         let inherited = defaults.complete(&mut settings);
         let options = BackupOptions::of(&settings)
-            .map_err(|reason| Error::InvalidField { field: "settings", reason })?;
+            .map_err(|reason| RegistryError::InvalidField { field: "settings", reason })?;
         let lists = [("taken", &inherited), ("not taken", &defaults.unused)];
         let remarks = lists.into_iter().filter(|(_, keys)| !keys.is_empty()).map(|(verdict, keys)| {
             format!("{verdict} from /{DEFAULTS_FILE}: {}", Vec::from_iter(keys.iter().cloned()).join(", "))
@@ -261,7 +261,10 @@ mod tests {
         }
         for key in ROOT_KEYS {
             let entries = vec![ConfigEntry { key: key.into(), value: "/a".into() }];
-            assert!(matches!(check_settings("hints", entries, Access::Session), Err(Error::OperatorOnly(_))));
+            assert!(matches!(
+                check_settings("hints", entries, Access::Session),
+                Err(Error::Registry(RegistryError::OperatorOnly(_)))
+            ));
         }
     }
 

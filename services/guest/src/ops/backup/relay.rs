@@ -68,7 +68,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::error::VolumeError;
+    use crate::error::{RegistryError, VolumeError};
     use guestd_volumes::blocking;
 
     #[tokio::test]
@@ -85,7 +85,10 @@ mod tests {
             Err(VolumeError::StorageHung { name: "nas".to_owned(), reason: "it is offline".to_owned() }
                 .into())
         };
-        assert!(matches!(run(produce, store).await, Err(Error::Volume(VolumeError::StorageHung { .. }))));
+        assert!(matches!(
+            run(produce, store).await,
+            Err(Error::Registry(RegistryError::Volume(VolumeError::StorageHung { .. })))
+        ));
         assert_eq!(failure.get(), Some(io::ErrorKind::BrokenPipe));
     }
 }

@@ -18,6 +18,7 @@ use std::{
 use bytes::Bytes;
 use engine_core::PartialFile;
 use guest_core::archive::{Name, name::Compression};
+use guestd_registry::task::ProgressSink;
 use guestd_volumes::{Held, Place};
 use parking_lot::Mutex;
 use quorate_client::Priority;
@@ -42,9 +43,8 @@ use super::{
 use crate::{
     admit,
     checks::{access::Access, firewall},
-    error::Error,
-    registry::Guests,
-    task::{ProgressSink, Task},
+    error::{Error, RegistryError},
+    guests::{Guests, Task},
 };
 
 /// The config lock during a backup.
@@ -106,10 +106,10 @@ pub(super) async fn backup(job: &mut Job, task: &mut Task, vmid: Vmid) -> Result
         backup.hook.run_cleanup("backup-abort").await;
     }
     result.map_err(|error| match error {
-        Error::ConfigStore(status)
+        Error::Registry(RegistryError::ConfigStore(status))
             if status.code() == tonic::Code::Cancelled && task.cancelled.is_cancelled() =>
         {
-            Error::Cancelled(vmid.get())
+            RegistryError::Cancelled(vmid.get()).into()
         }
         error => error,
     })
@@ -124,7 +124,7 @@ impl Backup<'_> {
         let notes_max = if self.job.plan.access == Access::Full { NOTES_MAX } else { USER_NOTES_MAX };
         if request.notes.len() > notes_max {
             let reason = format!("too long: the limit is {notes_max} bytes");
-            return Err(Error::InvalidField { field: "notes", reason });
+            return Err(RegistryError::InvalidField { field: "notes", reason }.into());
         }
         let compression = compression(request.compression());
         let named = || Name { kind, vmid, begun: wall_clock(&jiff::ZonedDateTime::now()), compression };
@@ -206,10 +206,13 @@ impl Backup<'_> {
             let (written, forwarded) = tokio::join!(write, forward);
             let forwarded = forwarded?;
             task.check_cancelled()?;
-            written.and(forwarded.ok_or(Error::Cancelled(vmid)))
+            written.and(forwarded.ok_or(RegistryError::Cancelled(vmid).into()))
         };
         let (tail, file_bytes) = task.run(work).await?;
-        task.cancelled.run_until_cancelled(outlet.send(tail)).await.ok_or(Error::Cancelled(vmid))??;
+        task.cancelled
+            .run_until_cancelled(outlet.send(tail))
+            .await
+            .ok_or(RegistryError::Cancelled(vmid))??;
         self.finish("a stream").await?;
         Ok(api::Archive { vmid, file_bytes, node: guests.node.clone(), ..api::Archive::default() })
     }
@@ -293,7 +296,7 @@ async fn scratch_directory(guests: &Guests, tmpdir: Option<&str>) -> Result<Path
     let place = guests.storages.place(&directory).await;
     let found =
         place.io(move || Ok((directory.is_absolute() && directory.is_dir()).then_some(directory))).await?;
-    found.ok_or(Error::InvalidField { field: "tmpdir", reason })
+    found.ok_or(RegistryError::InvalidField { field: "tmpdir", reason }.into())
 }
 
 async fn write_beside(place: &Place, archive: &Path, extension: &str, text: String) -> Result<(), Error> {

@@ -3,20 +3,18 @@
 use std::{sync::Arc, time::Duration};
 
 use engine_core::{Record, Restart};
+use guestd_registry::{GuestLock, engine};
 use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_types::{Reason, Vmid};
-use tokio::sync::OwnedMutexGuard;
 
 use crate::{
     admit::Caller,
-    engine,
     error::Error,
+    guests::{Guests, Task},
     ops::power::{
         start::{self, StartOptions},
         stop,
     },
-    registry::Guests,
-    task::Task,
 };
 
 /// For how many minutes after its timeout a shutdown is still followed by a start.
@@ -25,12 +23,6 @@ const LATE_SHUTDOWN_MINUTES: u64 = 30;
 /// The options of the restart.
 pub(crate) fn start_options() -> StartOptions {
     StartOptions { caller: Caller::Recovery, was_running: true, ..StartOptions::default() }
-}
-
-/// The guest's process.
-pub(crate) fn pid_of(guests: &Guests, vmid: Vmid) -> Option<u32> {
-    let of_container = || guests.containers.get(vmid).map(|container| container.process.pid());
-    guests.vm(vmid).map(|vm| vm.process.pid()).or_else(of_container)
 }
 
 /// Shuts a guest down for a backup. Not cancellable: the guest may still complete its shutdown, and must
@@ -42,7 +34,7 @@ pub(crate) async fn shut_down(
     timeout: Duration,
 ) -> Result<(), Error> {
     let deadline = now().saturating_add(timeout.as_secs());
-    let restart = pid_of(guests, vmid).map(|pid| Restart { pid, deadline });
+    let restart = guests.pid_of(vmid).map(|pid| Restart { pid, deadline });
     task.operation.save(Record { restart, ..task.operation.record() }).await?;
     guests.tasks.request_restart(vmid)?;
     task.progress.log("shutting down the guest (stop mode)");
@@ -59,7 +51,7 @@ pub(super) async fn restart_after_late_shutdown(guests: &Arc<Guests>, task: &Tas
     let record = async {
         if !guests.tasks.is_stopped_since(vmid, stops) {
             let (pid, deadline) =
-                (pid_of(guests, vmid).unwrap_or_default(), now() + LATE_SHUTDOWN_MINUTES * 60);
+                (guests.pid_of(vmid).unwrap_or_default(), now() + LATE_SHUTDOWN_MINUTES * 60);
             guests.tasks.request_restart(vmid)?;
             operation.save(Record { restart: Some(Restart { pid, deadline }), ..operation.record() }).await?;
             task.progress.log(format!(
@@ -70,7 +62,7 @@ pub(super) async fn restart_after_late_shutdown(guests: &Arc<Guests>, task: &Tas
     };
     let guest_lock = guests.lock_guest(vmid).await;
     let recorded: Result<(), Error> = record.await;
-    engine::settle(guests, &operation, engine::GuestLock::Held(guest_lock)).await;
+    engine::settle(guests, &operation, Some(guest_lock)).await;
     if let Err(error) = recorded {
         task.progress.log(format!("if the guest still shuts down, start it yourself: {}", chain(&error)));
     }
@@ -113,11 +105,7 @@ fn note_failed_restart(guests: &Guests, vmid: Vmid, error: &Error) {
 }
 
 /// Starts the guest of an interrupted operation, or resumes it if a backup has started it paused.
-pub(crate) async fn restart(
-    guests: &Arc<Guests>,
-    vmid: Vmid,
-    guest_lock: &OwnedMutexGuard<()>,
-) -> Result<(), Error> {
+pub(crate) async fn restart(guests: &Arc<Guests>, vmid: Vmid, guest_lock: &GuestLock) -> Result<(), Error> {
     if let Some(vm) = guests.vm(vmid) {
         vm.execute("cont", serde_json::Value::Null).await?;
         vm.query_status().await.map_err(Error::qmp(vmid))?;
@@ -130,9 +118,11 @@ pub(crate) async fn restart(
 
 #[cfg(test)]
 mod tests {
+    use guestd_registry::task::ProgressSink;
+
     use super::*;
     use crate::{
-        task::ProgressSink,
+        error::RegistryError,
         testing::{FakeStore, guests},
     };
 
@@ -146,7 +136,7 @@ mod tests {
         // The guest has no configuration, so each attempt to start it fails.
         guests.tasks.request_restart(vmid).unwrap();
         let started = start_again(&guests, &task, vmid, start_options()).await;
-        assert!(matches!(started, Err(Error::GuestUnknown(_))), "{started:?}");
+        assert!(matches!(started, Err(Error::Registry(RegistryError::GuestUnknown(_)))), "{started:?}");
 
         guests.tasks.forget_restart(vmid);
         assert!(!start_again(&guests, &task, vmid, start_options()).await.unwrap());

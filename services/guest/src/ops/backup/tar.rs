@@ -12,7 +12,8 @@ use guest_core::container::copy::{CONFIG, DIRECTORY, FIREWALL};
 use guestd_container::stage::Stage;
 use quorate_formats::guest::container::UNUSED_DIRECTORY;
 
-use super::vma_writer::{CopyError, Throttle};
+use super::vma_writer::Throttle;
+use crate::error::CopyError;
 
 const COMMON: [&str; 9] = [
     "tar",

@@ -3,6 +3,7 @@
 //! An `unusedN` line may name a volume that is gone or unreadable. That causes a warning, because a failure would also leave the
 //! guest's other volumes without a backup.
 
+use guestd_registry::task::ProgressSink;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
     VmConfig,
@@ -10,7 +11,7 @@ use quorate_formats::guest::{
 };
 use quorate_types::Vmid;
 
-use crate::{error::Error, registry::Guests, task::ProgressSink};
+use crate::{error::Error, guests::Guests};
 
 /// The guest's own unused volumes that `backup=0` does not exclude, and that no other line or guest has attached.
 pub(super) async fn find(

@@ -14,6 +14,7 @@ use guest_core::archive::{
     config::{self, FIREWALL},
 };
 use guestd_qemu::{agent, fleecing, isolation, vm::Vm};
+use guestd_registry::{engine::space, task::ProgressSink};
 use guestd_volumes::state_file;
 use quorate_daemon::clock::now;
 use quorate_formats::guest::{
@@ -30,14 +31,12 @@ use super::{
     host_disk::{self, HostDisk},
     run::Dump,
     stop_mode, unused,
-    vma_writer::{CopyError, Source, device, write_archive},
+    vma_writer::{Source, device, write_archive},
 };
 use crate::{
-    engine::space,
-    error::Error,
+    error::{CopyError, Error},
+    guests::{Guests, Task},
     ops::power::start::{StartOptions, check_restart},
-    registry::Guests,
-    task::{ProgressSink, Task},
 };
 
 pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> Result<(), Error> {

@@ -1,7 +1,7 @@
 //! Reads disks and writes them into a VMA archive. Blocking: run it on a thread of its own.
 
 use std::{
-    io::{self, Write},
+    io::Write,
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
@@ -9,16 +9,13 @@ use std::{
 
 use guest_core::archive::{CLUSTER, Extent as VmaExtent, Header, header::Device, name::Compression};
 use guestd_qemu::fleecing::Export;
-use guestd_volumes::block::{
-    nbd::{Nbd, NbdError},
-    qemu_nbd::QemuNbd,
-    reader::read_all,
-};
+use guestd_registry::task::ByteCounters;
+use guestd_volumes::block::{nbd::Nbd, qemu_nbd::QemuNbd, reader::read_all};
 use quorate_formats::guest::volume::Format;
 use tokio_util::sync::CancellationToken;
 
 use super::compression::{Compressor, Sink};
-use crate::{error::Error, task::ByteCounters};
+use crate::error::{CopyError, Error, RegistryError};
 
 /// Where a disk's bytes come from.
 pub(crate) enum Source {
@@ -37,35 +34,6 @@ pub(crate) struct Throttle {
     per_second: u64,
     started: Instant,
     read: u64,
-}
-
-/// Why a backup, restore or clone of disks failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum CopyError {
-    /// The task was cancelled.
-    #[error("the task was cancelled")]
-    Cancelled,
-    /// A disk cannot be read or written.
-    #[error("{0}")]
-    Disk(String, #[source] NbdError),
-    /// The archive cannot be written or read.
-    #[error("archive I/O failed")]
-    Archive(#[source] io::Error),
-    /// The input is not a valid archive.
-    #[error(transparent)]
-    Damaged(#[from] guest_core::archive::ArchiveError),
-}
-
-impl CopyError {
-    /// Whether the storage is out of space.
-    pub(crate) fn is_full(&self) -> bool {
-        const NO_SPACE: i32 = nix::libc::ENOSPC;
-        match self {
-            Self::Archive(error) => error.kind() == io::ErrorKind::StorageFull,
-            Self::Disk(_, NbdError::Failed(errno)) => *errno == NO_SPACE,
-            _ => false,
-        }
-    }
 }
 
 impl Throttle {
@@ -173,7 +141,7 @@ pub(crate) fn read_disk(
 /// The VMA device for the disk at `index`. Device IDs start at 1.
 pub(crate) fn device(index: usize, name: String, bytes: u64) -> Result<Device, Error> {
     let id = u8::try_from(index + 1);
-    let id = id.map_err(|_| Error::InvalidField {
+    let id = id.map_err(|_| RegistryError::InvalidField {
         field: "vmid",
         reason: "the guest has too many disks".to_owned(),
     })?;

@@ -21,9 +21,9 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::{
     checks::access::Access,
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::{create, migrate::mobility},
-    registry::Guests,
 };
 
 /// How often the stream of a migration is reopened, as after a restart of migrationd.
@@ -99,7 +99,7 @@ async fn migrate(
 ) -> Result<Ended, Status> {
     let (vmid, cancellation) = (request.vmid, quorate_task::cancellation());
     if cancellation.is_cancelled() {
-        return Err(Error::Cancelled(vmid).into());
+        return Err(RegistryError::Cancelled(vmid).into());
     }
     let responses = migrations.migrate(on_behalf(Request::new(request))).await?.into_inner();
     let mut followed = pin!(follow(migrations.clone(), vmid, responses, relay));

@@ -10,6 +10,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use guestd_registry::task::ProgressSink;
 use quorate_formats::guest::keys;
 use quorate_proto::guest::v1::{
     CloneContainerRequest, CloneGuestRequest, CloneGuestResponse, CloneMode, CreateRequest, GuestSetup,
@@ -17,7 +18,7 @@ use quorate_proto::guest::v1::{
 use quorate_types::{GuestKind, Vmid};
 
 use self::sequence::clone_guest;
-use crate::{checks::access::Access, error::Error, ops::setup, registry::Guests, task::ProgressSink};
+use crate::{checks::access::Access, error::Error, guests::Guests, ops::setup};
 
 /// Clones a VM, and returns the last response. The others go to `send`, which must not block.
 pub(crate) async fn clone(

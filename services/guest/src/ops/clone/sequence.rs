@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use guest_core::container::copy::portable;
+use guestd_registry::task::ProgressSink;
 use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, container::keys as container_keys, keys, text_limits};
 use quorate_proto::guest::v1::{CloneGuestRequest, CloneMode};
@@ -11,21 +12,19 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::{container, vm};
 use crate::{
-    admit::Reservation,
-    admit::lock_to_read,
+    admit::{Reservation, lock_to_read},
     checks::{access::Access, firewall},
-    error::Error,
+    error::{Error, RegistryError},
+    guests::{Guests, Task},
     ops::{
-        create::{check_not_busy, check_vmid_free},
+        create::{
+            check_not_busy, check_vmid_free,
+            vmid::{self, with_vmid},
+        },
         disk::copy::requested_format,
         migrate::mobility,
         snapshot::{native::check_complete, sections::find_snapshot},
     },
-    registry::{
-        Guests,
-        vmid::{self, with_vmid},
-    },
-    task::{ProgressSink, Task},
 };
 
 /// The config lock of the source.
@@ -85,7 +84,7 @@ pub(super) async fn clone_guest(
             let cloned = async {
                 let current = lock_to_read(guests, &task.operation, kind, LOCK, None).await?;
                 if let Some(section) = current.snapshot(&request.snapshot) {
-                    crate::replication::scheduled::check_snapshot(guests, vmid, &request.snapshot, &section)
+                    guestd_replication::snapshot::check_usable(guests, vmid, &request.snapshot, &section)
                         .await?;
                 }
                 let state = state_to_clone(kind, vmid, current, &request.snapshot)?;
@@ -117,7 +116,7 @@ pub(super) fn may_link(request: &CloneGuestRequest, obstacle: Option<String>) ->
     match obstacle {
         Some(reason) if request.mode() == CloneMode::Linked => {
             let reason = format!("cannot create a linked clone: {reason}, or create a full clone");
-            Err(Error::InvalidField { field: "mode", reason })
+            Err(RegistryError::InvalidField { field: "mode", reason }.into())
         }
         obstacle => Ok(obstacle.is_none()),
     }
@@ -157,7 +156,7 @@ async fn wait_for_turn(
     }
     quorate_task::accept();
     let turn = quorate_task::cancellation().run_until_cancelled(queue.lock_owned()).await;
-    turn.map(Some).ok_or(Error::Cancelled(vmid.get()))
+    turn.map(Some).ok_or(RegistryError::Cancelled(vmid.get()).into())
 }
 
 /// The current configuration, or that of a snapshot.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use guest_core::archive::config::{self, ArchivedConfig};
+use guestd_registry::task::ProgressSink;
 use guestd_volumes::{block::writer::Target, has_linked_clones, has_native_snapshots};
 use quorate_daemon::clock::now;
 use quorate_formats::{
@@ -24,11 +25,12 @@ use super::sequence::{Cloner, check_before_conversion, may_link};
 use crate::{
     admit::{Caller, Intent, admit},
     checks::access::Access,
-    error::Error,
+    error::{CopyError, Error, RegistryError},
+    guests::{Guests, Task},
     ops::{
         backup::{
             vm::{Output, disk_bytes, log_omitted, read_disks},
-            vma_writer::{CopyError, Source, Throttle, read_disk},
+            vma_writer::{Source, Throttle, read_disk},
         },
         cloud_init::restore_cloud_init_drive,
         configure::vm::mac_prefix,
@@ -42,8 +44,6 @@ use crate::{
             vma_reader::write_volume,
         },
     },
-    registry::Guests,
-    task::{ProgressSink, Task},
 };
 
 /// The directory that takes what a running VM overwrites during its clone, if its disks are not files.
@@ -122,7 +122,7 @@ impl Cloner<'_> {
             guests.storages.disks(original, |one| !one.is_cloudinit(), "detach it before cloning").await?;
         log_omitted(progress, original, &disks, "the clone");
         let archived = ArchivedConfig::parse_own(&config::to_archive(original, &disks))
-            .map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+            .map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
         archived.remarks.iter().for_each(|remark| progress.log(remark));
         let mut volumes = Volumes::new();
         for disk in &disks {

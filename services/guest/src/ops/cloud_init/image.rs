@@ -14,7 +14,7 @@ use quorate_program::{NO_DEADLINE, Program};
 
 use crate::{
     error::{Error, VolumeError},
-    registry::Guests,
+    guests::Guests,
 };
 
 const GENISOIMAGE: &str = "genisoimage";

@@ -9,9 +9,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     admit::{Caller, Intent, admit_holding},
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::configure::resolver::host_resolver,
-    registry::Guests,
 };
 
 /// The pause while the config store is read-only, or a VM is busy.
@@ -48,7 +48,7 @@ async fn pin_all(guests: &Guests) -> bool {
 /// Returns whether the VM needs no further attempt.
 async fn pin_stored(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
     let mut loaded = match guests.load_config(vmid).await {
-        Err(Error::ConfigSyntax { .. }) => return Ok(true),
+        Err(RegistryError::ConfigSyntax { .. }) => return Ok(true),
         loaded => loaded?,
     };
     if !pin(guests, &mut loaded.config) {

@@ -6,13 +6,14 @@
 mod image;
 pub(crate) mod instance_id;
 
-use std::{collections::BTreeSet, io::Read as _};
+use std::io::Read as _;
 
 use guest_core::{
     cloud_init::{Data, Layout, Snippets},
     command_line::Image,
 };
 use guestd_qemu::{aio, hot_plug};
+use guestd_registry::engine::Operation;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{
@@ -20,7 +21,7 @@ use quorate_formats::{
         cloud_init::{self, MASK, PASSWORD, VOLUME_BYTES, pending},
         drive::Slot,
         keys::KeyError,
-        references, values,
+        values,
         volume::{Access, Format},
     },
     syntax::property::{self, Properties},
@@ -30,13 +31,12 @@ use quorate_types::{GuestKind, Vmid};
 
 use crate::{
     admit::{Admitted, Caller, Intent, admit},
-    engine::Operation,
-    error::{Error, HostError, VmError, VolumeError},
+    error::{Error, HostError, RegistryError, VmError, VolumeError},
+    guests::Guests,
     ops::{
         configure::{change::ConfigUpdate, password, resolver::host_resolver},
         restore::vm::storage_for,
     },
-    registry::Guests,
 };
 
 /// The largest snippet, and the most bytes of all of a VM's snippets. Source: qm.conf(5).
@@ -78,17 +78,6 @@ pub(crate) fn complete(vmid: Vmid, config: &mut VmConfig, entries: &[ConfigEntry
         }
     }
     Ok(())
-}
-
-/// The VM's cloud-init volumes that one version of its configuration file refers to, and the next does not.
-pub(crate) fn detached_volumes(vmid: Vmid, former: &[u8], next: &[u8]) -> Vec<VolumeId> {
-    let volumes = |file: &[u8]| -> BTreeSet<VolumeId> {
-        let own = references::in_file(file)
-            .into_iter()
-            .filter(|one| one.is_cloudinit() && one.owner() == Some(vmid));
-        own.filter_map(|one| one.volume().cloned()).collect()
-    };
-    volumes(former).difference(&volumes(next)).cloned().collect()
 }
 
 /// The line for `STORAGE:cloudinit`. A new volume belongs to `operation`.
@@ -238,9 +227,9 @@ pub(crate) async fn generate_cloud_init(guests: &Guests, vmid: Vmid, config: &Vm
     ensure_cloud_init_volume(guests, vmid, config).await.map_err(Error::about_key(&slot.to_string()))?;
     let scratch = guests.run_dir().join(format!("{vmid}.cloudinit"));
     image::write(guests, data, &scratch, &volume).await.map_err(|error| match error {
-        Error::Volume(VolumeError::StorageHung { .. } | VolumeError::ImageUnsafe { .. }) => {
-            Error::about_key(&slot.to_string())(error)
-        }
+        Error::Registry(RegistryError::Volume(
+            VolumeError::StorageHung { .. } | VolumeError::ImageUnsafe { .. },
+        )) => Error::about_key(&slot.to_string())(error),
         _ => Error::from(HostError::InvalidSetting {
             vmid: vmid.get(),
             key: slot.to_string(),

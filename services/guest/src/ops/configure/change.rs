@@ -2,6 +2,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use guestd_registry::{
+    LoadedConfig,
+    engine::{self, Operation},
+};
 use quorate_formats::{
     guest::{
         VmConfig,
@@ -22,14 +26,13 @@ use super::{
 use crate::{
     admit::{Caller, Intent, admit},
     checks,
-    engine::{self, Operation},
     error::Error,
+    guests::Guests,
     ops::{
         cloud_init::{self, hot_plug_cloud_init},
         disk::templates::check_template_change,
         power::container::defer_dns_changes,
     },
-    registry::{Guests, LoadedConfig},
 };
 
 pub(crate) use guestd_volumes::digest;
@@ -149,7 +152,9 @@ pub(crate) async fn change_config(
     check_changes(&guest, entries, delete, revert)?;
     guest.check_digest(expected_digest)?;
     let changed = entries.iter().map(|entry| &entry.key).chain(delete).chain(revert).collect::<Vec<_>>();
-    live_change::check_settled(guests, vmid, &guest.config, |key| changed.iter().any(|one| *one == key))?;
+    guestd_registry::engine::check_settled(guests, vmid, &guest.config, |key| {
+        changed.iter().any(|one| *one == key)
+    })?;
     let is_running = guests.is_running(vmid);
     let template = entries.iter().rfind(|entry| entry.key == "template");
     let deletes_template = delete.iter().any(|key| key == "template").then_some(false);

@@ -5,6 +5,7 @@ use guestd_container::{
     stage::{self, Located},
     volumes::format,
 };
+use guestd_registry::engine::Operation;
 use quorate_formats::guest::{
     VmConfig,
     container::{Interface, Mount, Source},
@@ -18,7 +19,7 @@ use super::{
     change::{SIZE_ALIGNMENT, THOUSANDTH_GIB},
     vm::mac_prefix,
 };
-use crate::{engine::Operation, error::Error, ops::power::hookscript, registry::Guests};
+use crate::{error::Error, guests::Guests, ops::power::hookscript};
 
 /// The size in bytes of a volume of so many thousandths of a GiB.
 pub(crate) fn bytes_of(size: u64) -> u64 {

@@ -29,9 +29,9 @@ use super::change::ConfigUpdate;
 use crate::{
     admit::{Admitted, Caller, Intent, admit_holding},
     checks::{firewall, network_trial},
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::disk::templates,
-    registry::Guests,
 };
 
 /// Interval between attempts to store an unfinished change.
@@ -97,26 +97,6 @@ pub(crate) async fn apply(
     Ok(())
 }
 
-/// Fails while the VM has a device of an `affected` key that is still pending: a backup would omit it, and a revert would
-/// make an open volume unused. `hotplug` affects all keys, because it could cancel their completion.
-pub(crate) fn check_settled(
-    guests: &Guests,
-    vmid: Vmid,
-    config: &VmConfig,
-    affected: impl Fn(&str) -> bool,
-) -> Result<(), KeyError> {
-    for (key, plugged) in guests.vm(vmid).into_iter().flat_map(|vm| vm.run_state().unfinished_changes) {
-        if plugged.is_some()
-            && config.pending().get(&key).is_some()
-            && (affected(&key) || affected("hotplug"))
-        {
-            let reason = "its interrupted hot plug is being completed; retry when its storage or bridge is available, or stop the VM";
-            return Err(KeyError::new(&key, reason));
-        }
-    }
-    Ok(())
-}
-
 /// Completes the unfinished changes. Called at reattach, and when QEMU has deleted a device.
 pub(crate) async fn finish(guests: Arc<Guests>, vm: Arc<Vm>) {
     let mut logged = BTreeSet::new();
@@ -148,7 +128,7 @@ async fn try_finish(guests: &Guests, vm: &Vm, warnings: &mut Vec<String>) -> Res
     let keys = unfinished.keys().map(String::as_str).collect();
     match admit_holding(guests, (vm.vmid, GuestKind::Vm), &guest_lock, Intent::Configure, Caller::USER).await
     {
-        Err(Error::Locked { .. }) => Ok(false),
+        Err(Error::Registry(RegistryError::Locked { .. })) => Ok(false),
         guest => Ok(apply_all(&mut guest?, vm, &keys, warnings).await),
     }
 }
@@ -295,16 +275,16 @@ async fn addition(
 async fn plug(guests: &Guests, vm: &Vm, next: &VmConfig, key: &str) -> Result<(), String> {
     let addition = addition(guests, vm, next, key, true).await.map_err(text)?;
     let value = next.get(key).unwrap_or_default();
-    let _admission = crate::ha::late_writes::admit(guests, vm.vmid, key, value).await.map_err(text)?;
+    let _report = guests.fencing.cover_disk(vm.vmid, key, value).await.map_err(text)?;
     hot_plug::plug(vm, next, key, addition).await
 }
 
 /// Like [`hot_plug::text`], for any error.
 fn text(error: impl Into<Error>) -> String {
     match error.into() {
-        Error::Vm(error) => hot_plug::text(error),
-        Error::Key(KeyError { reason, .. }) => reason,
-        Error::AboutKey { error, .. } => chain(&*error),
+        Error::Registry(RegistryError::Vm(error)) => hot_plug::text(error),
+        Error::Registry(RegistryError::Key(KeyError { reason, .. })) => reason,
+        Error::Registry(RegistryError::AboutKey { error, .. }) => chain(&*error),
         other => chain(&other),
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod vm;
 
 use std::sync::Arc;
 
+use guestd_registry::engine;
 use quorate_formats::guest::VolumeId;
 use quorate_proto::guest::v1 as api;
 use quorate_types::Vmid;
@@ -19,15 +20,14 @@ use tokio_util::sync::CancellationToken;
 use self::change::{ConfigUpdate, change_config};
 use crate::{
     admit::Caller,
-    engine,
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::disk::{
         import::{begin_imports, import_entries},
         resize::resize,
         templates::make_template,
         unlink,
     },
-    registry::Guests,
 };
 
 /// Changes a configuration, with the imports and the deletions of volumes that the request asks for.
@@ -48,10 +48,11 @@ pub(crate) async fn set_config(
     if delete_volumes {
         if !entries.is_empty() || !revert.is_empty() {
             let reason = "expected none with delete_volumes".to_owned();
-            return Err(Error::InvalidField {
+            return Err(RegistryError::InvalidField {
                 field: if entries.is_empty() { "revert" } else { "entries" },
                 reason,
-            });
+            }
+            .into());
         }
         let (digest, volumes) = unlink::delete_unused(guests, vmid, &delete, &digest, caller).await?;
         return Ok(api::SetConfigResponse { digest, deleted_volumes: names(volumes), ..Default::default() });

@@ -2,7 +2,7 @@
 
 use quorate_formats::resolv_conf::{self, Resolver};
 
-use crate::registry::Guests;
+use crate::guests::Guests;
 
 /// This node's DNS settings; none if it has no readable `/etc/resolv.conf`.
 pub(crate) fn host_resolver(guests: &Guests) -> Resolver {

@@ -1,6 +1,7 @@
 //! `GetConfig`: a guest's configuration as callers see it.
 
 use bytes::Bytes;
+use guestd_registry::LoadedConfig;
 use quorate_formats::{credentials::secrets, guest::VmConfig};
 use quorate_proto::guest::v1::{ConfigEntry, GetConfigRequest, GetConfigResponse};
 use quorate_types::Vmid;
@@ -9,8 +10,8 @@ use super::change::apply_pending;
 use crate::{
     checks::access::Access,
     error::Error,
+    guests::Guests,
     ops::{cloud_init::mask_password, snapshot::sections::find_snapshot},
-    registry::{Guests, LoadedConfig},
 };
 
 /// The current configuration, that of the next start, or that of a snapshot.

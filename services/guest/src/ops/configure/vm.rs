@@ -2,6 +2,7 @@
 
 use guest_core::command_line::{firmware::Ovmf, machine};
 use guestd_qemu::{efi, host};
+use guestd_registry::engine::Operation;
 use guestd_volumes::state_file;
 use quorate_daemon::clock::now;
 use quorate_formats::{
@@ -25,10 +26,9 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::change::{SIZE_ALIGNMENT, THOUSANDTH_GIB};
 use crate::{
-    engine::Operation,
     error::Error,
+    guests::Guests,
     ops::{cloud_init::resolve_cloud_init_drive, power::hookscript},
-    registry::Guests,
 };
 
 /// Gives a new VM its identity, and records the QEMU version from which its hardware defaults follow.

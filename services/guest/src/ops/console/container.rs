@@ -14,8 +14,8 @@ use super::Target;
 use crate::{
     admit::{self, Caller, Intent},
     checks::access::Access,
-    error::Error,
-    registry::{self, Guests},
+    error::{Error, RegistryError},
+    guests::Guests,
 };
 
 /// Starts the session that the first request describes.
@@ -29,7 +29,7 @@ pub(crate) async fn find_terminal(guests: &Guests, vmid: Vmid, access: Access) -
     let (container, config) = running_container(guests, vmid).await?;
     if access == Access::Session {
         // The process decides: the configuration may have changed since the start.
-        if !container.is_unprivileged().await?.ok_or(Error::NotRunning(vmid.get()))? {
+        if !container.is_unprivileged().await?.ok_or(RegistryError::NotRunning(vmid.get()))? {
             // Also a login prompt: root may have left a shell on that terminal.
             access.require_root("console", "the container is privileged")?;
         }
@@ -49,7 +49,7 @@ async fn running_container(guests: &Guests, vmid: Vmid) -> Result<(Arc<Container
         admit::check(guests, (vmid, quorate_types::GuestKind::Container), Intent::Observe, Caller::USER)
             .await?
             .config;
-    Ok((guests.containers.get(vmid).ok_or(Error::NotRunning(vmid.get()))?, config))
+    Ok((guests.containers.get(vmid).ok_or(RegistryError::NotRunning(vmid.get()))?, config))
 }
 
 /// `ListInterfaces`.
@@ -57,7 +57,7 @@ pub(crate) async fn container_interfaces(
     guests: &Guests,
     vmid: Vmid,
 ) -> Result<Vec<ContainerInterface>, Error> {
-    registry::config::require_container(vmid, guests.load_config(vmid).await?)?;
+    guestd_registry::config::require_container(vmid, guests.load_config(vmid).await?)?;
     let Some(container) = guests.containers.get(vmid) else { return Ok(Vec::new()) };
     Ok(container.interfaces().await?)
 }

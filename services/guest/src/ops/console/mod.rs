@@ -21,8 +21,8 @@ use self::container::find_terminal;
 use crate::{
     admit::{self, Caller, Intent},
     checks::access::Access,
-    error::Error,
-    registry::Guests,
+    error::{Error, RegistryError},
+    guests::Guests,
 };
 
 /// Longest time from the end of a console to the cleanup of a guest that has exited.
@@ -71,7 +71,7 @@ pub(crate) async fn find_console(
     let port = match console {
         Console::Unspecified => {
             let reason = "expected the display, a serial port or the container's console".to_owned();
-            return Err(Error::InvalidField { field: "console", reason });
+            return Err(RegistryError::InvalidField { field: "console", reason }.into());
         }
         Console::Container => return find_terminal(guests, vmid, access).await,
         Console::Display => None,
@@ -114,8 +114,8 @@ pub(crate) async fn console_outcome(
         return Ok(());
     }
     match guests.load_config(vmid).await {
-        Err(moved @ Error::OnOtherNode { .. }) => Err(moved),
-        _ => Err(Error::NotRunning(vmid.get())),
+        Err(moved @ RegistryError::OnOtherNode { .. }) => Err(moved.into()),
+        _ => Err(RegistryError::NotRunning(vmid.get()).into()),
     }
 }
 

@@ -25,11 +25,12 @@ use quorate_types::Vmid;
 
 use crate::{
     admit::Reservation,
-    error::Error,
+    error::{CopyError, Error, RegistryError},
+    guests::{Guests, Task},
     ops::{
         backup::{
             tar::{self, Terminated},
-            vma_writer::{CopyError, Throttle},
+            vma_writer::Throttle,
         },
         configure::{
             container::{bytes_of, resolve_plain_value},
@@ -37,8 +38,6 @@ use crate::{
             resolver::host_resolver,
         },
     },
-    registry::Guests,
-    task::Task,
 };
 
 /// The shortest password. Source: pct(1).
@@ -59,7 +58,8 @@ pub(super) async fn plan(guests: &Guests, vmid: Vmid, request: &api::CreateReque
     let mut config = VmConfig::default();
     apply_container_entries(guests, &mut config, &request.entries).await?;
     container::check(vmid, &config)?;
-    let invalid = |why: TemplateError| Error::InvalidField { field: "template", reason: why.to_string() };
+    let invalid =
+        |why: TemplateError| RegistryError::InvalidField { field: "template", reason: why.to_string() };
     let template: Template = request.template.parse().map_err(invalid)?;
     Ok(Plan {
         archive: guests.storages.template_path(&template).await?,
@@ -128,7 +128,7 @@ fn fill(stage: &Stage, mut config: VmConfig, plan: &Plan, mut throttle: Throttle
     let mut archive: Box<dyn Read> =
         if plan.packed.is_some() { Box::new(file) } else { Box::new(Terminated::new(file)) };
     tar::extract(stage, &mut archive, plan.packed, &mut throttle).map_err(|error| match error {
-        CopyError::Cancelled => Error::Cancelled(stage.vmid.get()),
+        CopyError::Cancelled => RegistryError::Cancelled(stage.vmid.get()),
         error => {
             let reason = format!("cannot unpack {}: {}", plan.archive.display(), chain(&error));
             volumes::volume_failed(&stage.mounts[0], reason).into()
@@ -167,11 +167,11 @@ fn credentials(given: &api::ContainerCredentials) -> Result<Credentials, Error> 
         password.chars().count() < PASSWORD_MIN || password.contains(char::is_control)
     }) {
         let reason = format!("expected at least {PASSWORD_MIN} characters, and no control characters");
-        return Err(Error::InvalidField { field: "password", reason });
+        return Err(RegistryError::InvalidField { field: "password", reason }.into());
     }
     let public_keys = setup::check_public_keys(&given.ssh_public_keys)
-        .map_err(|reason| Error::InvalidField { field: "ssh_public_keys", reason })?;
+        .map_err(|reason| RegistryError::InvalidField { field: "ssh_public_keys", reason })?;
     let hashed = password.map(password::hash).transpose();
-    let password_hash = hashed.map_err(|reason| Error::InvalidField { field: "password", reason })?;
+    let password_hash = hashed.map_err(|reason| RegistryError::InvalidField { field: "password", reason })?;
     Ok(Credentials { password_hash, public_keys })
 }

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use guestd_registry::{creation, engine::Report};
+use guestd_replication::destroy::{forget_guest, remove_replicas, request_deletion};
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
@@ -15,19 +17,13 @@ use quorate_formats::{
 use quorate_types::Vmid;
 
 use crate::{
-    admit::{Caller, Intent, admit},
+    admit::{Caller, Intent, admit, check_not_ha_resource},
     checks::{firewall, privileges},
-    engine::Report,
-    error::Error,
-    ha::{check_not_ha_resource, takeover},
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::{
         disk::templates,
         power::{stop, through_ha::stop_through_ha},
-    },
-    registry::{Guests, creation},
-    replication::{
-        jobs::delete::{forget_guest, remove_replicas},
-        sync::destroyed,
     },
 };
 
@@ -60,12 +56,12 @@ pub(crate) async fn destroy(
     if let Err(error) = creation::record_exclusions(guests, vmid, purge).await {
         tracing::warn!(%vmid, error = chain(&error), "cannot record the backup jobs that exclude a guest");
     }
-    let has_replica = !remove_replicas(guests, vmid).await;
+    let has_replica = !remove_replicas(&guests.replication, vmid).await;
     // First the configuration: a guest without disks could not be told from one whose disks are lost.
     let mut transaction = Transaction::default();
     firewall::delete_rules(guests, vmid, &mut transaction).await?;
     if has_replica {
-        destroyed::declare(guests, vmid, &mut transaction).await?;
+        request_deletion(guests, vmid, &mut transaction).await?;
     }
     forget_guest(guests, vmid, &mut transaction).await?;
     if purge {
@@ -74,8 +70,8 @@ pub(crate) async fn destroy(
     let operation = guests.volumes.journal.begin(vmid);
     guest.delete(&operation, &volumes, transaction).await?;
     guests.outages.end(vmid);
-    takeover::complete(guests, vmid).await;
-    takeover::forget_fences(guests, vmid).await;
+    guests.fencing.complete_takeover(vmid).await;
+    guests.fencing.forget_fences(vmid).await;
     let Report { deleted, kept, error, .. } = guest.settle(&operation).await;
     let reasons = kept.iter().map(|(volume, error)| format!("{volume}: {}", chain(error)));
     let reasons: Vec<String> = reasons.chain(error.map(|error| chain(&error))).collect();
@@ -105,7 +101,7 @@ pub(crate) async fn stop_for_destroy(
 ) -> Result<(), Error> {
     let config = guests.load_latest_config(vmid).await?.config;
     if config.flag("protection") {
-        return Err(Error::Protected(vmid.get()));
+        return Err(RegistryError::Protected(vmid.get()).into());
     }
     if !purge {
         check_not_ha_resource(guests, vmid).await?;
@@ -130,7 +126,7 @@ async fn purge(guests: &Guests, vmid: Vmid, transaction: &mut Transaction) -> Re
     // Every destruction removes the replication jobs.
     for path in purge::FILES.into_iter().filter(|path| *path != REPLICATION_CFG) {
         let Some(file) = guests.store.get_linearizable(path).await? else { continue };
-        let invalid = |why| Error::InvalidField { field: "purge", reason: format!("{path}: {why}") };
+        let invalid = |why| RegistryError::InvalidField { field: "purge", reason: format!("{path}: {why}") };
         if let Some(text) = purge::without_guest(path, &file.text(), vmid).map_err(invalid)? {
             transaction.put(path, text, Some(file.version));
         }

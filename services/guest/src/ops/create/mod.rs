@@ -3,33 +3,32 @@
 pub(crate) mod container;
 pub(crate) mod destroy;
 mod mounts;
+#[cfg(test)]
+mod reuse_tests;
 mod vm;
+pub(crate) mod vmid;
 
 use std::sync::Arc;
 
 use guest_core::command_line::cpu;
 use guestd_qemu::host;
+use guestd_registry::task::ProgressSink;
 use quorate_client::Priority;
 use quorate_formats::guest::settings::schema;
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
 use tokio_util::sync::CancellationToken;
 
-use self::destroy::stop_for_destroy;
+use self::{destroy::stop_for_destroy, vmid::with_vmid};
 use crate::{
-    admit::Caller,
-    admit::Reservation,
+    admit::{Caller, Reservation},
     checks::{access::Access, settings},
-    error::Error,
+    error::{Error, RegistryError},
+    guests::{Guests, Task},
     ops::{
         power::start::{self, StartOptions},
         setup,
     },
-    registry::{
-        Guests,
-        vmid::{self, with_vmid},
-    },
-    task::{ProgressSink, Task},
 };
 
 /// A validated request.
@@ -86,10 +85,11 @@ fn add_initial_values(request: &mut api::CreateRequest, cpu_flags: &[String]) {
 fn take_setup(request: &mut api::CreateRequest, kind: GuestKind) -> Result<Option<api::GuestSetup>, Error> {
     let Some(mut steps) = request.setup.take() else { return Ok(None) };
     if request.start {
-        return Err(Error::InvalidField {
+        return Err(RegistryError::InvalidField {
             field: "start",
             reason: "with a setup, use setup.start".to_owned(),
-        });
+        }
+        .into());
     }
     let has = |entries: &[api::ConfigEntry], key: &str| entries.iter().any(|entry| entry.key == key);
     setup::check(&steps, |key| {
@@ -147,7 +147,7 @@ pub(crate) async fn create_as(
 /// For a new container, the reason of a busy VMID is `TASK_RUNNING`. For a new VM, it is that of [`check_vmid_free`].
 pub(crate) fn check_not_busy(guests: &Guests, kind: GuestKind, vmid: Vmid) -> Result<(), Error> {
     if kind == GuestKind::Container && guests.tasks.is_busy(vmid) {
-        return Err(Error::TaskRunning(vmid.get()));
+        return Err(RegistryError::TaskRunning(vmid.get()).into());
     }
     Ok(())
 }
@@ -227,7 +227,7 @@ mod tests {
         let (vmid, abandoned) = (Vmid::try_from(100).unwrap(), CancellationToken::new());
         abandoned.cancel();
         let created = create_as(&guests, Access::Full, container_request(root.path()), &abandoned).await;
-        assert!(matches!(created, Err(Error::Cancelled(100))), "{created:?}");
+        assert!(matches!(created, Err(Error::Registry(RegistryError::Cancelled(100)))), "{created:?}");
         assert!(configd.text("nodes/hp1/lxc/100.conf").is_none());
         assert!(guests.volumes.volumes("local", Some(vmid)).await.unwrap().is_empty());
     }
@@ -243,6 +243,6 @@ mod tests {
         let created = create_as(&guests, Access::Full, for_vm, &running).await;
         assert!(matches!(created, Err(Error::GuestExists { vmid: 100, .. })), "{created:?}");
         let created = create_as(&guests, Access::Full, container_request(root.path()), &running).await;
-        assert!(matches!(created, Err(Error::TaskRunning(100))), "{created:?}");
+        assert!(matches!(created, Err(Error::Registry(RegistryError::TaskRunning(100)))), "{created:?}");
     }
 }

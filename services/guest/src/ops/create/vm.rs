@@ -5,23 +5,23 @@ use quorate_proto::guest::v1::ConfigEntry;
 use quorate_types::Vmid;
 
 use crate::{
+    checks::foreign_volumes::expand_volume_names,
     error::Error,
+    guests::{Guests, Task},
     ops::{
         cloud_init,
         configure::{
             change::check,
             vm::{add_defaults, resolve_value},
         },
-        disk::import::{self, import_entries},
+        disk::import::import_entries,
     },
-    registry::Guests,
-    task::Task,
 };
 
 /// Validates the settings of a new VM.
 pub(super) async fn plan(guests: &Guests, entries: &[ConfigEntry]) -> Result<Vec<ConfigEntry>, Error> {
     let mut entries = entries.to_vec();
-    import::expand_volume_names(guests, &mut entries).await;
+    expand_volume_names(guests, &mut entries).await;
     check(&entries)?;
     Ok(entries)
 }

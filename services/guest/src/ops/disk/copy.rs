@@ -5,13 +5,19 @@ use std::{ops::ControlFlow, sync::atomic::Ordering};
 use quorate_formats::guest::{VolumeId, references::Disk, state_disk::TPM, volume::Format};
 use quorate_storage::Source;
 
-use crate::{error::Error, registry::Guests, task::Task};
+use crate::{
+    error::{Error, RegistryError},
+    guests::{Guests, Task},
+};
 
 /// Parses the `format` field of a request.
 pub(crate) fn requested_format(text: &str) -> Result<Option<Format>, Error> {
-    let invalid = |_| Error::InvalidField {
-        field: "format",
-        reason: format!("invalid format '{}': expected raw or qcow2", text.escape_debug()),
+    let invalid = |_| {
+        RegistryError::InvalidField {
+            field: "format",
+            reason: format!("invalid format '{}': expected raw or qcow2", text.escape_debug()),
+        }
+        .into()
     };
     Some(text).filter(|text| !text.is_empty()).map(str::parse::<Format>).transpose().map_err(invalid)
 }

@@ -4,6 +4,7 @@ use std::{ffi::OsStr, sync::Arc};
 
 use guest_core::container::IdMap;
 use guestd_container::{file_systems::FileSystems, stage, volumes::volume_failed};
+use guestd_registry::{lease, tools};
 use quorate_formats::guest::{
     container::{Mount, ROOTFS},
     keys::KeyError,
@@ -14,22 +15,21 @@ use quorate_types::{GuestKind, Vmid};
 use super::mount;
 use crate::{
     admit::{Admitted, Caller, Intent, admit},
-    error::Error,
-    ha,
-    registry::{Guests, lease, supervisor::tool},
+    error::{Error, RegistryError},
+    guests::Guests,
 };
 
 /// Admits the opening of a container's volumes, unless a task or another node uses them.
 pub(super) async fn admit_idle(guests: &Guests, vmid: Vmid) -> Result<Admitted<'_>, Error> {
     let guest = admit(guests, (vmid, GuestKind::Container), Intent::OpenDisks, Caller::USER).await?;
     if guests.tasks.is_busy(vmid) {
-        return Err(Error::TaskRunning(vmid.get()));
+        return Err(RegistryError::TaskRunning(vmid.get()).into());
     }
     if let Some(node) = lease::holder(guests, vmid).await?.0.filter(|node| *node != guests.node) {
-        return Err(Error::LeaseHeld { vmid: vmid.get(), node });
+        return Err(RegistryError::LeaseHeld { vmid: vmid.get(), node }.into());
     }
     if !guests.is_running(vmid)
-        && let Some(node) = ha::takeover::late_writer(guests, vmid).await?
+        && let Some(node) = guests.fencing.late_writer(vmid).await?
     {
         let reason = format!(
             "the fenced node '{node}' may still write to it; start the container once, which prevents that"
@@ -114,7 +114,7 @@ pub(crate) async fn check(
     let vmid = Vmid::try_from(request.vmid)?;
     let mut guest = admit_idle(&guests, vmid).await?;
     if guests.is_running(vmid) {
-        return Err(Error::Running(vmid.get()));
+        return Err(RegistryError::Running(vmid.get()).into());
     }
     let mut mounts = Mount::all(&guest.config).map_err(Error::setting(vmid))?;
     mounts.retain(|one| one.key == request.key && is_writable_image(one));
@@ -124,7 +124,7 @@ pub(crate) async fn check(
     stage::check_unused(&guests.storages, vmid, &located).await?;
     let arguments = [OsStr::new(if request.force { "-pf" } else { "-p" }), image.path.as_os_str()];
     mount::lock(&mut guest).await?;
-    let checked = tool::run(&guests, vmid, "e2fsck", &arguments).await;
+    let checked = tools::run(&guests, vmid, "e2fsck", &arguments).await;
     mount::unlock(&mut guest).await?;
     checked.map_err(|reason| volume_failed(&image.mount, reason))?;
     Ok(api::CheckFileSystemResponse {})

@@ -15,8 +15,7 @@ use quorate_formats::guest::{
 
 use crate::{
     error::{Error, VolumeError},
-    registry::Guests,
-    task::Task,
+    guests::{Guests, Task},
 };
 
 /// Fills a newly allocated volume from the output of [`pack`].

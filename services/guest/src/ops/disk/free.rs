@@ -9,9 +9,10 @@ use quorate_formats::{
 
 use crate::{
     admit::{Caller, Intent, check_config},
-    checks::{access::Access, earlier_guests},
-    error::{Error, VolumeError},
-    registry::Guests,
+    checks::access::Access,
+    error::{Error, RegistryError, VolumeError},
+    guests::Guests,
+    ops::backup::earlier_guests,
 };
 
 /// Deletes a file or a volume. With `force`, a reference to a file, or that of a volume's stopped owner, does not prevent it.
@@ -58,7 +59,7 @@ async fn check_owner_is_idle(guests: &Guests, volume: &VolumeId) -> Result<(), E
     // `qm set` and a container's snapshot fill their volumes under this lock alone.
     drop(guests.lock_guest(vmid).await);
     if guests.tasks.is_busy(vmid) {
-        return Err(Error::TaskRunning(vmid.get()));
+        return Err(RegistryError::TaskRunning(vmid.get()).into());
     }
     let Some(placement) = guests.placement(vmid).await? else { return Ok(()) };
     let file = guests.store.get_linearizable(&placement.config_path(vmid)).await?;
@@ -75,7 +76,7 @@ async fn check_owner_is_here(guests: &Guests, volume: &VolumeId) -> Result<(), E
     }
     // A linearizable read, since the replica may lack a guest that is being created.
     match guests.load_latest_config(vmid).await {
-        Ok(_) | Err(Error::GuestUnknown(_) | Error::ConfigSyntax { .. }) => Ok(()),
-        Err(error) => Err(error),
+        Ok(_) | Err(RegistryError::GuestUnknown(_) | RegistryError::ConfigSyntax { .. }) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }

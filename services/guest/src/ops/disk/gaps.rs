@@ -22,11 +22,11 @@ use quorate_types::{GuestKind, Vmid};
 
 use crate::{
     error::{Error, VolumeError},
+    guests::Guests,
     ops::{
         backup::archives::{self, DUMP},
         restore::inspect::read_config,
     },
-    registry::Guests,
 };
 
 /// The volumes of each storage that could be listed, without their base images.

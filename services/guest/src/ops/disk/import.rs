@@ -4,6 +4,7 @@
 
 use std::{ops::ControlFlow, sync::Arc};
 
+use guestd_registry::{engine::Operation, task::ProgressSink};
 use guestd_volumes::Place;
 use quorate_formats::{
     guest::{
@@ -24,41 +25,14 @@ use tokio_util::sync::CancellationToken;
 use super::copy::{self, requested_format};
 use crate::{
     admit::{self, Caller, Intent, admit},
-    engine::Operation,
-    error::Error,
+    checks::foreign_volumes::expand_volume_names,
+    error::{Error, RegistryError},
+    guests::{Guests, Task},
     ops::configure::change::change_config,
-    registry::Guests,
-    task::{ProgressSink, Task},
 };
 
 fn is_import(entry: &ConfigEntry) -> bool {
     references::is_disk_key(&entry.key) && property::find(&entry.value, OPTION).is_some()
-}
-
-/// Replaces `STORAGE:vm-100-disk-0`, as a block storage would name a volume, by the ID of the file with that name.
-pub(crate) async fn expand_volume_names(guests: &Guests, entries: &mut [ConfigEntry]) {
-    for entry in entries.iter_mut().filter(|entry| references::is_disk_key(&entry.key)) {
-        let file =
-            property::parts(&entry.value).find(|part| matches!(part.key, None | Some("file" | "volume")));
-        let Some(short) = file.map(|part| part.value.to_owned()) else { continue };
-        if let Some(volume) = find_by_short_name(guests, &short).await {
-            entry.value =
-                property::replace_values(&entry.value, |part| (part.value == short).then(|| volume.clone()));
-        }
-    }
-}
-
-/// `None` leaves the error to the validation of the line.
-async fn find_by_short_name(guests: &Guests, short: &str) -> Option<String> {
-    let (storage, name) = short.split_once(':')?;
-    let owner = name.strip_prefix("vm-")?.split('-').next()?.parse().ok()?;
-    let volumes = guests.volumes.volumes(storage, Some(owner)).await.ok()?;
-    let has_name = |id: &String| {
-        let file = id.rsplit('/').next().unwrap_or_default();
-        file == name || file.rsplit_once('.').is_some_and(|(stem, _)| stem == name)
-    };
-    let mut found = volumes.into_iter().map(|volume| volume.volume_id).filter(has_name);
-    found.next().filter(|_| found.next().is_none())
 }
 
 /// The task for the imports among the entries of a `SetConfig` request, if there are any. `abandoned` cancels it.
@@ -123,7 +97,7 @@ pub(crate) async fn import_disk(
     let is_free = Slot::of(key).is_some() && config.get(key).is_none() && config.pending().get(key).is_none();
     if !key.is_empty() && !is_free {
         let reason = format!("'{}' is not a free disk key, such as scsi1", key.escape_debug());
-        return Err(Error::InvalidField { field: "target_disk", reason });
+        return Err(RegistryError::InvalidField { field: "target_disk", reason }.into());
     }
     let imported = async {
         let (volume, bytes) = import_image(guests, task, &request.source, &request.storage, format).await?;
@@ -182,21 +156,22 @@ async fn check_not_migrating(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
 
 async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Source, Place), Error> {
     let parsed = text.parse::<import::Source>();
-    let path = match parsed.map_err(|why| Error::InvalidField { field: OPTION, reason: why.to_string() })? {
-        import::Source::Path(path) => path,
-        import::Source::Content { storage, file } => {
-            let storage = guests.storages.storage(&storage).await?;
-            let path = storage.directory()?.join(file);
-            storage.check_file(&path).await?;
-            path
-        }
-        import::Source::Volume(volume) => {
-            // Unlike a clone, an import takes no point-in-time view.
-            guests.volumes.check_not_running(&volume, true).await?;
-            let (storage, image) = guests.volumes.open_volume(&volume).await?;
-            return Ok((Source::of_volume(image), storage.place()));
-        }
-    };
+    let path =
+        match parsed.map_err(|why| RegistryError::InvalidField { field: OPTION, reason: why.to_string() })? {
+            import::Source::Path(path) => path,
+            import::Source::Content { storage, file } => {
+                let storage = guests.storages.storage(&storage).await?;
+                let path = storage.directory()?.join(file);
+                storage.check_file(&path).await?;
+                path
+            }
+            import::Source::Volume(volume) => {
+                // Unlike a clone, an import takes no point-in-time view.
+                guests.volumes.check_not_running(&volume, true).await?;
+                let (storage, image) = guests.volumes.open_volume(&volume).await?;
+                return Ok((Source::of_volume(image), storage.place()));
+            }
+        };
     let cancelled = task.cancelled.clone();
     let mut observe = move |_| {
         if cancelled.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

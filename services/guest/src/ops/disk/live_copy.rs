@@ -12,7 +12,10 @@ use guestd_qemu::{
 };
 use quorate_formats::guest::keys::KeyError;
 
-use crate::{error::Error, registry::Guests, task::Task};
+use crate::{
+    error::Error,
+    guests::{Guests, Task},
+};
 
 /// A stalled mirror is completed in the pause if its backlog is below this, or below what it copies in half a second.
 const PAUSE_BACKLOG: u64 = 1 << 20;

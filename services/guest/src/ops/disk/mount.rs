@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use guest_core::container::IdMap;
 use guestd_container::host_mount;
+use guestd_registry::MOUNT_LOCK;
 use quorate_client::Transaction;
 use quorate_daemon::status;
 use quorate_formats::{guest::container::Mount, paths};
@@ -13,10 +14,10 @@ use tonic::Code;
 
 use super::file_systems::admit_idle;
 use crate::{
-    admit::{Admitted, Caller, Intent, MOUNT_LOCK, admit_holding},
-    error::Error,
+    admit::{Admitted, Caller, Intent, admit_holding},
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::migrate::container::RESTART,
-    registry::Guests,
 };
 
 /// `MountContainer`.
@@ -27,7 +28,7 @@ pub(crate) async fn mount(
     let vmid = Vmid::try_from(request.vmid)?;
     let mut guest = admit_idle(&guests, vmid).await?;
     if guests.is_running(vmid) {
-        return Err(Error::Running(vmid.get()));
+        return Err(RegistryError::Running(vmid.get()).into());
     }
     // A recursive `chown` of the container must not reach the host's files.
     let (skipped, volumes): (Vec<Mount>, Vec<Mount>) =

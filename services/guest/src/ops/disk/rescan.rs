@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use guestd_registry::creation;
 use guestd_volumes::{Placement, VolumeUsers};
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::telemetry::chain;
@@ -19,7 +20,6 @@ use quorate_formats::{
     guest::{VmConfig, VolumeId, container::Mount, drive::Slot, references},
     migration::Record,
     paths::DELETIONS,
-    settings::STORAGE,
     syntax::property,
 };
 use quorate_proto::guest::v1::{
@@ -35,9 +35,9 @@ use tokio::{
 use super::gaps::{self, Listings};
 use crate::{
     admit::{Caller, Intent, admit_holding},
-    error::{Error, VolumeError},
+    error::{Error, RegistryError, VolumeError},
+    guests::Guests,
     ops::snapshot::container::native::TEMPORARY,
-    registry::{Guests, creation},
 };
 
 /// Limits the dry runs for all guests, which the health monitor repeats. On a hung storage, each occupies a thread.
@@ -88,7 +88,7 @@ pub(crate) async fn rescan(
     let mut listings = Listings::new();
     for entry in guests.storages.storage_config().await?.all() {
         let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
-        if !holds_guests || !STORAGE.implements(&entry.kind) || !guests.storages.is_meant_to_use(entry) {
+        if !holds_guests || !entry.kind().is_supported() || !guests.storages.is_meant_to_use(entry) {
             continue;
         }
         match list(guests, &users, &entry.name, only, permit.clone()).await {
@@ -152,7 +152,7 @@ pub(crate) async fn rescan(
         let known = placements.get(&vmid).filter(|_| request.dry_run && !has_strays).cloned();
         match examine(guests, request, (vmid, known), (&volumes, has_strays), &mut response).await {
             Ok(()) => {}
-            Err(Error::TaskRunning(vmid)) => response.busy_vmids.push(vmid),
+            Err(Error::Registry(RegistryError::TaskRunning(vmid))) => response.busy_vmids.push(vmid),
             Err(error) => response.problems.push(format!("guest {vmid}: {}", chain(&error))),
         }
     }
@@ -205,7 +205,7 @@ fn strays<'a>(
     volumes.iter().filter(|one| seen.insert(&one.identity)).collect()
 }
 
-/// Adds one guest's results to `response`; [`Error::TaskRunning`] if an operation works on it.
+/// Adds one guest's results to `response`; `TaskRunning` if an operation works on it.
 async fn examine(
     guests: &Guests,
     request: &RescanVolumesRequest,
@@ -213,7 +213,7 @@ async fn examine(
     (volumes, has_strays): (&[Listed], bool),
     response: &mut RescanVolumesResponse,
 ) -> Result<(), Error> {
-    let busy = || Error::TaskRunning(vmid.get());
+    let busy = || RegistryError::TaskRunning(vmid.get()).into();
     // It is not held across calls of a storage, which could hang and hold up a stop.
     let lock = || guests.try_lock_guest(vmid).filter(|_| !guests.tasks.is_busy(vmid)).ok_or_else(busy);
     drop(lock()?);
@@ -227,7 +227,7 @@ async fn examine(
     };
     let text = read().await?.unwrap_or_default();
     let mut config =
-        VmConfig::parse(&text).map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+        VmConfig::parse(&text).map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
     if config.lock().is_some() || guests.store.get(&Record::path(vmid.get())).await?.is_some() {
         return Err(busy());
     }
@@ -285,7 +285,7 @@ async fn examine(
         let mut no_deletion = Transaction::default();
         no_deletion.check(DELETIONS, deletions);
         match guest.save_with(no_deletion).await {
-            Err(Error::DigestMismatch(_)) => return Err(busy()),
+            Err(Error::Registry(RegistryError::DigestMismatch(_))) => return Err(busy()),
             committed => committed?,
         }
         let keys: Vec<&str> = changes.iter().map(|change| change.key.as_str()).collect();

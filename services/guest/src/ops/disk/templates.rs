@@ -12,11 +12,10 @@ use quorate_formats::guest::{
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
-    admit::{Admitted, Caller, Intent, admit, check_config},
-    error::{Error, VolumeError},
-    ha::check_not_ha_resource,
+    admit::{Admitted, Caller, Intent, admit, check_config, check_not_ha_resource},
+    error::{Error, RegistryError, VolumeError},
+    guests::Guests,
     ops::{configure, snapshot::container::native::discard_temporary_snapshot},
-    registry::Guests,
 };
 
 /// Whether a reference is one of the disks that become base images. CDs and cloud-init drives do not.
@@ -45,7 +44,7 @@ pub(crate) async fn convert(guest: &mut Admitted<'_>) -> Result<(), Error> {
     let (guests, vmid) = (guest.guests(), guest.vmid());
     if let Some((name, _)) = guest.config.snapshots().next() {
         let reason = format!("VM {vmid} has snapshots, such as '{name}'; delete them, or clone the VM first");
-        return Err(Error::InvalidField { field: "vmid", reason });
+        return Err(RegistryError::InvalidField { field: "vmid", reason }.into());
     }
     // A template never starts, so they would wait forever.
     configure::change::apply_pending(&mut guest.config);
@@ -179,7 +178,7 @@ pub(crate) async fn check_template_change(
     is_template: bool,
 ) -> Result<(), Error> {
     match (config.flag("template"), is_template) {
-        (false, true) if guests.is_running(vmid) => Err(Error::Running(vmid.get())),
+        (false, true) if guests.is_running(vmid) => Err(RegistryError::Running(vmid.get()).into()),
         (true, false) => check_no_linked_clones(guests, vmid, config, false).await,
         _ => Ok(()),
     }

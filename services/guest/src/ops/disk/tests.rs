@@ -11,9 +11,9 @@ use tempfile::TempDir;
 use super::{free, templates, unlink};
 use crate::{
     checks::access::Access,
-    error::{Error, VolumeError},
+    error::{Error, RegistryError, VolumeError},
+    guests::Guests,
     ops::{configure, create::destroy, snapshot},
-    registry::Guests,
     testing::{FakeStore, guests},
 };
 
@@ -448,5 +448,5 @@ async fn a_session_cannot_name_a_foreign_disk_as_a_base_image() {
     };
     check(linked).await.unwrap();
     let foreign = check("local:100/vm-100-disk-0.qcow2/101/vm-101-disk-0.qcow2").await;
-    assert!(matches!(foreign, Err(Error::OperatorOnly(_))), "{foreign:?}");
+    assert!(matches!(foreign, Err(Error::Registry(RegistryError::OperatorOnly(_)))), "{foreign:?}");
 }

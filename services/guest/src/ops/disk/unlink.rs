@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use guestd_registry::engine;
 use quorate_formats::guest::{
     VmConfig, VolumeId,
     keys::KeyError,
@@ -12,10 +13,9 @@ use quorate_types::Vmid;
 
 use crate::{
     admit::{Caller, Intent, admit},
-    engine::{self, GuestLock},
-    error::{Error, VolumeError},
+    error::{Error, RegistryError, VolumeError},
+    guests::Guests,
     ops::configure::change::{apply_changes, revert_pending},
-    registry::Guests,
 };
 
 /// The volumes that go with the keys that a request deletes.
@@ -50,7 +50,7 @@ pub(crate) async fn volumes_to_delete(
         return Ok(Doomed::default());
     }
     if guest.config.flag("protection") {
-        return Err(Error::Protected(vmid.get()));
+        return Err(RegistryError::Protected(vmid.get()).into());
     }
     request.delete.retain(|key| !doomed.iter().any(|one| one.key == *key && one.is_unused()));
     let requested: Vec<VolumeId> =
@@ -132,7 +132,7 @@ pub(crate) async fn delete_unused(
     let mut guest = admit(guests, vmid, Intent::Configure, caller).await?;
     guest.check_digest(expected_digest)?;
     if guest.config.flag("protection") {
-        return Err(Error::Protected(vmid.get()));
+        return Err(RegistryError::Protected(vmid.get()).into());
     }
     let volumes = remove_unused(guests, vmid, &mut guest.config, keys).await?;
     let volumes = super::templates::with_renamed(guests, &guest.config, volumes).await;
@@ -141,7 +141,7 @@ pub(crate) async fn delete_unused(
     guest.commit(&operation, &volumes).await?;
     let digest = guest.written_digest().await;
     drop(guest);
-    let report = engine::settle(guests, &operation, GuestLock::Take).await;
+    let report = engine::settle(guests, &operation, None).await;
     let failure = report.kept.into_iter().map(|(_, error)| error.into()).chain(report.error).next();
     failure.map_or(Ok((digest, volumes)), Err)
 }

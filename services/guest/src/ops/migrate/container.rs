@@ -23,8 +23,8 @@ use super::ID;
 use crate::{
     admit::Admitted,
     error::{Error, VolumeError},
+    guests::Guests,
     ops::power::start::{self, StartOptions},
-    registry::Guests,
 };
 
 /// The key that says that the container is to be started when its migration is over.

@@ -6,32 +6,26 @@ use std::{
     sync::Arc,
 };
 
-use guestd_qemu::{vm::Vm, write_back};
+use guestd_qemu::{
+    vm::Vm,
+    write_back::{self, unflushed_disks},
+};
 use quorate_formats::guest::{
-    VmConfig, drive,
-    references::{self, Reference, Target},
+    VmConfig,
+    references::{Reference, Target},
 };
 use quorate_proto::guest::v1::GuestVolume;
 use quorate_types::Vmid;
 
 use crate::{
     error::{Error, VmError, VolumeError},
-    registry::Guests,
+    guests::Guests,
 };
 
 /// [`write_back::sync`] while the guest may write, and [`write_back::verify`] in the switchover.
 type Flush = fn(&Vm, &Path) -> Result<(), VmError>;
 
-/// The writable disks whose last writes stay in this node's cache: QEMU does not flush them at the switchover.
-pub(crate) fn unflushed_disks(config: &VmConfig) -> Result<Vec<Reference>, Error> {
-    let mut drives = drive::drives(config)?;
-    drives.retain(|drive| !drive.is_read_only && drive.options.get("cache") == Some("unsafe"));
-    let mut disks = references::active(&config.without_sections());
-    disks.retain(|one| drives.iter().any(|drive| drive.slot.to_string() == one.key));
-    Ok(disks)
-}
-
-/// An obstacle for each such disk on a shared block storage. [`shared_disks`] handles the others.
+/// An obstacle for each disk with `cache=unsafe` on a shared block storage. [`shared_disks`] handles the others.
 pub(super) fn block_volume_obstacles(
     config: &VmConfig,
     volumes: &[GuestVolume],

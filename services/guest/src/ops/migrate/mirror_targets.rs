@@ -17,7 +17,7 @@ use quorate_formats::{
 };
 use serde_json::json;
 
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, guests::Guests};
 
 /// Prefix of the nodes' names, and of [`THICK_EXPORT_PREFIX`]. The disk's key follows.
 const PREFIX: &str = "incoming-";

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use guestd_replication::migration::replicas;
 use quorate_client::Transaction;
 use quorate_formats::{
     guest::{
@@ -19,9 +20,8 @@ use quorate_types::Vmid;
 
 use crate::{
     admit::{Caller, Intent, admit},
-    error::Error,
-    registry::Guests,
-    replication::jobs::list::replicas,
+    error::{Error, RegistryError},
+    guests::Guests,
 };
 
 /// `GetMobility`.
@@ -78,7 +78,7 @@ pub(crate) async fn check_clone_target(
     if target.is_empty() || target == guests.node {
         return Ok(());
     }
-    let invalid = |reason| Err(Error::InvalidField { field: "target", reason });
+    let invalid = |reason| Err(RegistryError::InvalidField { field: "target", reason }.into());
     if guests.cluster_nodes().await?.get(target) != Some(&true) {
         return invalid(format!("'{}' is not an online node; see 'pvecm nodes'", excerpt(target)));
     }
@@ -104,7 +104,7 @@ pub(crate) async fn hand_over_clone(guests: &Guests, vmid: Vmid, target: &str) -
     }
     let guest = admit(guests, vmid, Intent::Configure, Caller::USER).await?;
     if guests.is_running(vmid) {
-        return Err(Error::Running(vmid.get()));
+        return Err(RegistryError::Running(vmid.get()).into());
     }
     check_clone_target(guests, &guest.config, "", target).await?;
     Ok(guest.move_to(target, Transaction::default()).await.map(drop)?)

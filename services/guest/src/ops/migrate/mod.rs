@@ -12,7 +12,6 @@
 //! | `volumes.rs` | the volumes that move, and obstacles among them |
 //! | `flush.rs` | disks with `cache=unsafe`, which QEMU does not flush |
 //! | `mirror_targets.rs` | the block nodes through which disks arrive on LVM, ZFS and RBD |
-//! | `owner.rs` | the lookup of a guest's owner |
 //! | `fd_passing.rs` | the connection to the other node that migrationd passes to QEMU |
 
 pub(crate) mod container;
@@ -20,7 +19,6 @@ pub(crate) mod fd_passing;
 pub(crate) mod flush;
 mod mirror_targets;
 pub(crate) mod mobility;
-pub(crate) mod owner;
 pub(crate) mod source;
 pub(crate) mod target;
 mod vm;
@@ -29,30 +27,21 @@ mod volumes;
 use quorate_formats::guest::VmConfig;
 use quorate_types::Vmid;
 
-use crate::{admit::Admitted, error::Error};
+use crate::{
+    admit::Admitted,
+    error::{Error, RegistryError},
+};
 
 pub(crate) use guest_core::admission::MIGRATION_ID as ID;
-
-/// Maximum length of a migration ID.
-const ID_MAX: usize = 64;
-
-/// Validates a migration ID.
-pub(crate) fn check_id(id: &str) -> Result<(), Error> {
-    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    if (1..=ID_MAX).contains(&id.len()) && id.bytes().all(plain) {
-        return Ok(());
-    }
-    let reason = format!("expected 1 to {ID_MAX} characters of a-z, 0-9 and '-'");
-    Err(Error::InvalidField { field: "migration_id", reason })
-}
+pub(crate) use guestd_registry::owner::check_migration_id as check_id;
 
 fn mismatch(vmid: Vmid, reason: impl Into<String>) -> Error {
     Error::MigrationMismatch { vmid: vmid.get(), reason: reason.into() }
 }
 
-fn conflict_error(vmid: Vmid, error: quorate_client::Error) -> Error {
+fn conflict_error(vmid: Vmid, error: RegistryError) -> Error {
     // migrationd repeats a commit after a mismatch, which would never get past an entry in the target's place.
-    if error.is_conflict() && error.kind() != quorate_client::ErrorKind::AlreadyExists {
+    if error.conflict().is_some_and(|conflict| conflict.kind() != quorate_client::ErrorKind::AlreadyExists) {
         mismatch(vmid, "its configuration was modified concurrently")
     } else {
         error.into()

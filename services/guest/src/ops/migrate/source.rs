@@ -5,6 +5,8 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use engine_core::Phase;
 use guestd_container::host_mount;
 use guestd_qemu::{vm::Vm, write_back};
+use guestd_registry::owner;
+use guestd_replication::migration as replicated;
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::clock::now;
 use quorate_formats::{
@@ -17,18 +19,14 @@ use quorate_types::{GuestKind, Vmid};
 use super::{
     ID, check_config, check_id, conflict_error,
     container::{self, RESTART, finish_container_migration},
-    flush, mismatch, owner, vm,
+    flush, mismatch, vm,
     volumes::{foreign_volume_obstacles, map_volumes},
 };
 use crate::{
     admit::{self, Caller, Intent, admit, admit_holding},
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::disk::templates::wait_for_renames,
-    registry::{self, Guests},
-    replication::{
-        scheduled,
-        sync::{self, ops::migration as replicated},
-    },
 };
 
 const EARLY_FLUSH_WAIT: Duration = Duration::from_secs(3);
@@ -51,17 +49,17 @@ pub(crate) async fn begin_migration(
     let mut guest = admit(guests, vmid, Intent::Migrate, caller.skipping_lock()).await?;
     // The commit would reject this only after the guest has been paused.
     if guests.is_running(vmid)
-        && let Some(node) = registry::lease::holder(guests, vmid).await?.0.filter(|node| *node != guests.node)
+        && let Some(node) =
+            guestd_registry::lease::holder(guests, vmid).await?.0.filter(|node| *node != guests.node)
     {
-        return Err(Error::LeaseHeld { vmid: vmid.get(), node });
+        return Err(RegistryError::LeaseHeld { vmid: vmid.get(), node }.into());
     }
     // Before the lock is set, so that missing volumes leave the guest unlocked.
     let mut begun = match guest.kind {
         GuestKind::Vm => vm::inspect(guests, vmid, &guest.config).await?,
         GuestKind::Container => container::inspect(guests, vmid, &guest.config, restart).await?,
     };
-    replicated::plan(guests, vmid, request, &guest.config, &mut begun).await?;
-    scheduled::plan_migration(guests, vmid, request, &mut begun).await?;
+    replicated::plan(&guests.replication, vmid, request, &guest.config, &mut begun).await?;
     // A retry finds its own ID and gets the same response.
     let is_retry = !check_only && guest.config.get(ID) == Some(id);
     if !is_retry {
@@ -92,7 +90,7 @@ pub(crate) async fn check_not_importing(guests: &Guests, vmid: Vmid) -> Result<(
         let record = &entry.record;
         record.node == guests.node && record.phase == Phase::Running && !record.volumes.is_empty()
     });
-    if is_importing { Err(Error::TaskRunning(vmid.get())) } else { Ok(()) }
+    if is_importing { Err(RegistryError::TaskRunning(vmid.get()).into()) } else { Ok(()) }
 }
 
 /// Removes the migration lock. Does nothing if the guest has none.
@@ -107,12 +105,12 @@ pub(crate) async fn end_migration(guests: &Arc<Guests>, vmid: Vmid, id: &str) ->
         return finish_container_migration(&mut guest, id).await;
     }
     if guest.config.get(ID).is_none() && guest.config.lock() != Some("migrate") {
-        sync::migration_ended(guests, vmid).await;
+        replicated::settle_roles(&guests.replication, vmid).await;
         return Ok(());
     }
     check_config(vmid, &guest.config, id)?;
     super::remove_lock(&mut guest).await?;
-    sync::migration_ended(guests, vmid).await;
+    replicated::settle_roles(&guests.replication, vmid).await;
     Ok(())
 }
 
@@ -147,11 +145,8 @@ pub(crate) async fn commit(
     }
     let mut guest = admit(guests, vmid, Intent::Configure, Caller::Recovery).await?;
     check_config(vmid, &guest.config, id)?;
-    let (shared, mut transaction) = (guests.shared(), Transaction::default());
-    if guest.kind == GuestKind::Vm {
-        replicated::commit(&shared, vmid, (id, target), (&guest.config, volumes), &mut transaction).await?;
-    }
-    scheduled::commit_migration(&shared, vmid, id, target, &mut transaction).await?;
+    let mut transaction =
+        replicated::records(&guests.replication, vmid, (id, target), &guest, volumes).await?;
     map_volumes(&mut guest.config, volumes)?;
     let path = lease::path(vmid);
     if let Some(file) = guests.store.get(&path).await? {
@@ -167,8 +162,8 @@ pub(crate) async fn commit(
             // The guest may run on another node, so that lease must keep the target from starting it.
             _ if !guests.is_running(vmid) => {}
             // Not a mismatch, after which migrationd would repeat the commit instead of aborting.
-            Ok(held) => return Err(Error::LeaseHeld { vmid: vmid.get(), node: held.node }),
-            Err(_) => return Err(Error::LeaseInvalid(vmid.get())),
+            Ok(held) => return Err(RegistryError::LeaseHeld { vmid: vmid.get(), node: held.node }.into()),
+            Err(_) => return Err(RegistryError::LeaseInvalid(vmid.get()).into()),
         }
     }
     mark_record_committed(guests, vmid, id, &mut transaction).await?;
@@ -228,13 +223,9 @@ pub(crate) async fn release_source(
         }
         vm.terminate().await?;
     }
-    sync::migration_ended(&guests.shared(), vmid).await;
-    if !is_ours
-        && !nocheck
-        && let Err(error) = scheduled::takeover::forget(guests, vmid).await
-    {
-        let error = quorate_daemon::telemetry::chain(&error);
-        tracing::warn!(vmid = vmid.get(), error, "cannot record that the guest has left this node");
+    replicated::settle_roles(&guests.replication, vmid).await;
+    if !is_ours && !nocheck {
+        replicated::note_departure(guests, vmid).await;
     }
     let (mut moved, mut left) = (Vec::new(), Vec::new());
     // A guest that has returned to this node still needs them.
@@ -296,7 +287,7 @@ mod tests {
 
         let request = BeginMigrationRequest { vmid: 100, migration_id: "m-1".into(), ..Default::default() };
         let begun = begin_migration(&guests, &request).await;
-        assert!(matches!(begun, Err(Error::TaskRunning(100))), "{begun:?}");
+        assert!(matches!(begun, Err(Error::Registry(RegistryError::TaskRunning(100)))), "{begun:?}");
         assert_eq!(configd.text("nodes/hp1/qemu-server/100.conf").unwrap(), "memory: 16\n");
 
         // A pending deletion blocks nothing.

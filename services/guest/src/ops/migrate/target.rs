@@ -4,6 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use guest_core::command_line::Running;
 use guestd_qemu::vm::{self, Vm};
+use guestd_registry::{Change, Write, Writer, lease, parse_config};
+use guestd_replication::{migration as replicated, vm::Purpose};
 use quorate_formats::{
     guest::{VmConfig, drive, references, settings, volume::Format},
     paths,
@@ -19,14 +21,12 @@ use super::{
 use crate::{
     admit::{Caller, Intent, admit, admit_incoming},
     checks,
-    error::Error,
-    ha,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::power::{
         hookscript::{self, Phase},
         vm::{LaunchOptions, launch},
     },
-    registry::{Guests, lease},
-    replication::sync::{self, Purpose},
 };
 
 /// Starts a QEMU that waits for an incoming migration.
@@ -37,7 +37,7 @@ pub(crate) async fn start_incoming(
     let vmid = Vmid::try_from(request.vmid)?;
     check_id(&request.migration_id)?;
     let config = VmConfig::parse(&request.config);
-    let mut config = config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+    let mut config = config.map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
     check_config(vmid, &config, &request.migration_id)?;
     let _admitted = admit_incoming(guests, vmid).await?;
     let had_qcow2_variables = mirror_targets::has_qcow2_variables(&config);
@@ -45,8 +45,8 @@ pub(crate) async fn start_incoming(
     // A source of release 0.1.0 sends only the machine type, which then selects that release's hardware.
     let machine = Some(request.machine).filter(|name| !name.is_empty());
     let resumed = machine.map(|machine| Running { machine, ..Running::read(&config).unwrap_or_default() });
-    let ha = ha::state_of(guests, vmid).await?;
-    ha::withdraw_guard_claim(guests, vmid, ha).await?;
+    let ha = guests.fencing.state_of(vmid).await?;
+    guests.fencing.withdraw_guard_claim(vmid, ha).await?;
     let guard_epoch = ha.guard_epoch();
     let has_hooks = !resumed.as_ref().is_some_and(Running::is_legacy);
     if has_hooks {
@@ -91,7 +91,7 @@ pub(crate) async fn stop_incoming(guests: &Guests, vmid: Vmid, id: &str) -> Resu
     }
     let _guest_lock = guests.lock_guest(vmid).await;
     let Some(vm) = guests.vm(vmid) else {
-        sync::migration_ended(&guests.shared(), vmid).await;
+        replicated::settle_roles(&guests.replication, vmid).await;
         // The log stays until the next start.
         return Ok((false, vm::stderr(&guests.guest_run_dir(vmid))));
     };
@@ -99,7 +99,7 @@ pub(crate) async fn stop_incoming(guests: &Guests, vmid: Vmid, id: &str) -> Resu
         return Err(mismatch(vmid, "its QEMU on this node does not belong to this migration"));
     }
     vm.terminate().await?;
-    sync::migration_ended(&guests.shared(), vmid).await;
+    replicated::settle_roles(&guests.replication, vmid).await;
     Ok((true, vm.stderr()))
 }
 
@@ -157,7 +157,7 @@ pub(crate) async fn resume(
         // The lease came with the commit, but the process has since exited.
         None => lease::release(guests, vmid).await,
     }
-    sync::migration_ended(guests, vmid).await;
+    replicated::settle_roles(&guests.replication, vmid).await;
     if keep_lock || is_unlocked { Ok(()) } else { super::remove_lock(&mut guest).await }
 }
 
@@ -182,8 +182,8 @@ async fn may_resume(guests: &Guests, vm: &Vm, is_unlocked: bool) -> Result<bool,
 async fn ensure_lease(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     match lease::holder(guests, vmid).await?.0 {
         Some(node) if node == guests.node => Ok(()),
-        Some(node) => Err(Error::LeaseHeld { vmid: vmid.get(), node }),
-        None => lease::restore(guests, vmid).await,
+        Some(node) => Err(RegistryError::LeaseHeld { vmid: vmid.get(), node }.into()),
+        None => Ok(lease::restore(guests, vmid).await?),
     }
 }
 
@@ -204,13 +204,13 @@ pub(crate) async fn abort_for_offline_source(
     let path = paths::guest_config(owner, kind, vmid);
     let file = guests.store.get_linearizable(&path).await?;
     let file = file.ok_or_else(|| mismatch(vmid, format!("node '{owner}' no longer owns it")))?;
-    let config = VmConfig::parse(&file.content);
-    let mut config = config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+    let loaded = parse_config(vmid, kind, file)?;
+    let mut config = loaded.config.clone();
     check_config(vmid, &config, id)?;
     config.remove("lock");
     config.remove(ID);
-    let written = guests.store.compare_and_swap(&path, config.to_string(), file.version).await;
-    written.map(drop).map_err(|error| conflict_error(vmid, error))
+    let write = Write::new(Writer::Failover { vmid, owner }, &loaded, Change::Replace(&config));
+    guests.write(write).await.map(drop).map_err(|error| conflict_error(vmid, error))
 }
 
 /// Whether an incoming QEMU has left `inmigrate`. Before that, QEMU would remember a `cont` and could run an incomplete VM.

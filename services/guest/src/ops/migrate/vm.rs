@@ -14,11 +14,7 @@ use super::{
     source::check_not_importing,
     volumes::{backing_file_obstacles, guest_volumes, unsupported_volume_obstacles},
 };
-use crate::{
-    error::Error,
-    ops::{cloud_init::ensure_cloud_init_volume, configure::live_change},
-    registry::Guests,
-};
+use crate::{error::Error, guests::Guests, ops::cloud_init::ensure_cloud_init_volume};
 
 /// The volumes and obstacles that follow from the configuration.
 pub(super) async fn inspect(
@@ -28,7 +24,7 @@ pub(super) async fn inspect(
 ) -> Result<BeginMigrationResponse, Error> {
     if config.lock().is_none() {
         check_not_importing(guests, vmid).await?;
-        live_change::check_settled(guests, vmid, config, |_| true)?;
+        guestd_registry::engine::check_settled(guests, vmid, config, |_| true)?;
     }
     ensure_cloud_init_volume(guests, vmid, config).await?;
     let volumes = guest_volumes(guests, config).await?;

@@ -12,8 +12,7 @@ use quorate_types::Vmid;
 
 use crate::{
     error::{Error, VolumeError},
-    ops::snapshot::native::native_snapshots,
-    registry::Guests,
+    guests::Guests,
 };
 
 pub(super) async fn guest_volumes(guests: &Guests, config: &VmConfig) -> Result<Vec<GuestVolume>, Error> {
@@ -58,7 +57,7 @@ pub(super) async fn foreign_volume_obstacles(
     for moved @ GuestVolume { key, volume_id, .. } in moved {
         let volume: VolumeId = volume_id.parse()?;
         if moved.transfer() == VolumeTransfer::Unspecified
-            && let Some(name) = native_snapshots(guests, &volume).await?.first()
+            && let Some(name) = guests.storages.native_snapshots(&volume).await?.first()
         {
             obstacles.push(format!(
                 "disk {key} ({volume}) has snapshots on its storage, such as '{name}', which a migration would lose; \

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use guestd_registry::task::ProgressSink;
 use quorate_daemon::{status, telemetry::chain};
 use quorate_formats::guest::{
     VmConfig,
@@ -17,7 +18,11 @@ use super::{
     start::{self, StartOptions},
     stop,
 };
-use crate::{admit::Caller, error::Error, ha, registry::Guests, task::ProgressSink};
+use crate::{
+    admit::Caller,
+    error::{Error, RegistryError},
+    guests::Guests,
+};
 
 /// One run over many guests.
 pub(crate) struct Bulk {
@@ -45,7 +50,7 @@ impl Bulk {
             delay = Duration::ZERO;
             match start::start(&self.guests, step.vmid, StartOptions::default()).await {
                 Ok(()) => delay = step.then_wait,
-                Err(Error::Running(_)) => {}
+                Err(Error::Registry(RegistryError::Running(_))) => {}
                 Err(error) => self.fail(step.vmid, &error),
             }
         }
@@ -107,14 +112,14 @@ impl Bulk {
             }
             match self.guests.load_config(vmid).await {
                 Ok(loaded) if !is_wanted(&loaded.config) => {}
-                Ok(_) if ha::state_of(&self.guests, vmid).await?.is_managed => {
+                Ok(_) if self.guests.fencing.state_of(vmid).await?.is_managed => {
                     self.progress.log(format!("skipping guest {vmid}, which is managed by HA"));
                 }
                 Ok(loaded) => {
                     let startup = Startup::parse(loaded.config.get("startup").unwrap_or_default());
                     selected.push((vmid, startup.unwrap_or_default()));
                 }
-                Err(error) => self.fail(vmid, &error),
+                Err(error) => self.fail(vmid, &error.into()),
             }
         }
         Ok(selected)

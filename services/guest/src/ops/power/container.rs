@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use guestd_container::launch;
+use guestd_fencing::RiskReport;
 use guestd_host::guard::check_lease;
 use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, settings::apply_supported_pending};
@@ -11,18 +12,19 @@ use quorate_types::{GuestKind, Vmid};
 use super::start::StartOptions;
 use crate::{
     checks::firewall,
-    error::Error,
-    ha::exemption::Admission,
-    ops::{configure::change::keeping_volumes, create::container::node_defaults, migrate},
-    registry::{Guests, supervisor::container::supervise},
-    replication::sync,
+    error::{Error, RegistryError},
+    guests::Guests,
+    ops::{
+        configure::change::keeping_volumes, create::container::node_defaults, migrate,
+        supervisor::container::supervise,
+    },
 };
 
 /// Turns a configuration into that of the next start.
 pub(super) fn update_config(config: &mut VmConfig, options: &StartOptions) -> Result<(), Error> {
     if options.paused {
         let reason = "a container cannot be started paused".to_owned();
-        return Err(Error::InvalidField { field: "paused", reason });
+        return Err(RegistryError::InvalidField { field: "paused", reason }.into());
     }
     keeping_volumes(config, |config| apply_supported_pending(GuestKind::Container, config));
     config.remove(migrate::container::RESTART);
@@ -39,16 +41,16 @@ pub(super) async fn launch(
     late_writer: Option<&str>,
 ) -> Result<u32, Error> {
     guard_epoch.map_or(Ok(()), |epoch| check_lease(&guests.root, vmid, epoch))?;
-    sync::ops::guard::check_borrowed(guests, vmid, config).await?;
+    guestd_replication::guard::check_borrowed(guests, vmid, config).await?;
     let plan = launch::plan(&guests.containers, vmid, config).await?;
     firewall::check(guests, GuestKind::Container, vmid, config).await?;
-    let (admission, defaults) = (Admission::new(guests, vmid), node_defaults(guests));
-    let admit = |risk| admission.wait(risk);
+    let (report, defaults) = (RiskReport::new(&guests.fencing, vmid), node_defaults(guests));
+    let admit = |risk| report.wait(risk);
     let (container, problems) =
         launch::launch(&guests.containers, vmid, config, plan, defaults, (guard_epoch, late_writer), admit)
             .await?;
     let container = supervise(guests, container);
-    drop(admission);
+    drop(report);
     if !problems.is_empty() {
         let message = format!("guest {vmid} was not set up completely: {}", problems.join("; "));
         tracing::warn!(vmid = vmid.get(), "{message}");

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::{
     admit::{Caller, Intent, admit},
     error::Error,
-    registry::Guests,
+    guests::Guests,
 };
 
 /// Suspends or resumes a VM.

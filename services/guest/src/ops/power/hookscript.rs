@@ -21,8 +21,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{process::Command, sync::OwnedMutexGuard};
 
 use crate::{
-    error::{Error, VmError},
-    registry::Guests,
+    error::{Error, RegistryError, VmError},
+    guests::Guests,
 };
 
 /// The key.
@@ -95,7 +95,7 @@ async fn config_with_hook(guests: &Guests, vmid: Vmid) -> Option<VmConfig> {
         guests.vm(vmid)?.hardware()?;
     }
     let loaded = guests.load_config(vmid).await.inspect_err(|error| {
-        if matches!(error, Error::ConfigStore(_)) {
+        if matches!(error, RegistryError::ConfigStore(_)) {
             tracing::warn!(vmid = vmid.get(), %error, "cannot read the guest's config; any hookscript is skipped");
         }
     });

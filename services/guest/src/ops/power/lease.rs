@@ -1,5 +1,7 @@
 //! The transaction that begins a start: it takes the guest's lease, and stores the configuration with which the guest starts.
 
+use guestd_fencing::HaState;
+use guestd_registry::lease;
 use quorate_client::Transaction;
 use quorate_daemon::status;
 use quorate_formats::paths;
@@ -8,9 +10,7 @@ use tonic::Code;
 
 use crate::{
     admit::Admitted,
-    error::Error,
-    ha::{self, HaState},
-    registry::lease,
+    error::{Error, RegistryError},
 };
 
 /// Attempts of a transaction that conflicts on the lease file or on the HA resources.
@@ -19,21 +19,21 @@ const ATTEMPTS: usize = 16;
 /// Takes a guest's lease, and stores its configuration in the same transaction.
 ///
 /// # Errors
-/// [`Error::LeaseHeld`]; [`Error::LeaseInvalid`]; [`Error::HaManaged`] if HA has begun to manage the guest since `ha` was read.
+/// `LeaseHeld`; `LeaseInvalid`; [`Error::HaManaged`] if HA has begun to manage the guest since `ha` was read.
 /// A conflict that makes the start outdated has the reason `VERSION_MISMATCH`, for which the HA agent retries.
 pub(super) async fn acquire_lease(guest: &Admitted<'_>, mut ha: HaState) -> Result<(), Error> {
     let (guests, vmid) = (guest.guests(), guest.vmid());
     for _ in 0..ATTEMPTS {
-        ha::withdraw_guard_claim(guests, vmid, ha).await?;
+        guests.fencing.withdraw_guard_claim(vmid, ha).await?;
         let mut transaction = Transaction::default();
         lease::stage(guests, vmid, &mut transaction).await?;
         // A guest that is added to HA concurrently would run without a guard.
         transaction.check(paths::HA_RESOURCES, ha.version);
         match guest.save_with(transaction).await {
-            Err(Error::DigestMismatch(_)) => {}
+            Err(Error::Registry(RegistryError::DigestMismatch(_))) => {}
             result => return result,
         }
-        let current = ha::state_of(guests, vmid).await?;
+        let current = guests.fencing.state_of(vmid).await?;
         if current.is_managed && !ha.is_managed {
             return Err(Error::HaManaged(vmid.get()));
         }
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
     use crate::{
         admit::{Caller, Intent, admit},
-        registry::Guests,
+        guests::Guests,
         testing::{FakeStore, guests},
     };
 
@@ -75,7 +75,10 @@ mod tests {
         let (_root, guests) = guests("hp1", &configd);
         let (guest, ha) = admitted(&guests).await;
 
-        assert!(matches!(acquire_lease(&guest, ha).await, Err(Error::LeaseInvalid(100))));
+        assert!(matches!(
+            acquire_lease(&guest, ha).await,
+            Err(Error::Registry(RegistryError::LeaseInvalid(100)))
+        ));
         assert_eq!(configd.text("priv/lease/100").unwrap(), "node: hp2\n");
         configd.remove("priv/lease/100");
         acquire_lease(&guest, ha).await.unwrap();

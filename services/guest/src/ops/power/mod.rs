@@ -31,7 +31,13 @@ use self::{
     start::StartOptions,
     through_ha::{is_being_stopped, queue_for_ha, start_through_ha, stop_through_ha},
 };
-use crate::{admit::Caller, checks::settings, error::Error, ha, ops::recover, registry::Guests};
+use crate::{
+    admit::Caller,
+    checks::settings,
+    error::{Error, RegistryError},
+    guests::Guests,
+    ops::recover,
+};
 
 /// Timeout of a shutdown whose request has none.
 const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,7 +56,10 @@ pub(crate) async fn start(
     let timeout = Duration::from_millis(timeout_ms);
     let options = StartOptions { caller, paused, timeout, is_restart, ..StartOptions::default() };
     let mut started = start::start(guests, vmid, options).await;
-    if matches!(started, Err(Error::Running(_))) && !for_ha && is_being_stopped(guests, vmid).await? {
+    if matches!(started, Err(Error::Registry(RegistryError::Running(_))))
+        && !for_ha
+        && is_being_stopped(guests, vmid).await?
+    {
         started = Err(Error::HaManaged(vmid.get()));
     }
     match started {
@@ -68,9 +77,9 @@ pub(crate) async fn start(
             });
         }
         // A stray instance continues, and HA may have been faster.
-        Err(Error::Running(_))
-            if is_restart && (was_stray || ha::state_of(guests, vmid).await?.is_managed) => {}
-        Err(Error::Running(_)) => {
+        Err(Error::Registry(RegistryError::Running(_)))
+            if is_restart && (was_stray || guests.fencing.state_of(vmid).await?.is_managed) => {}
+        Err(Error::Registry(RegistryError::Running(_))) => {
             let (message, metadata) =
                 (format!("guest {vmid} is already running"), [("vmid", vmid.to_string())]);
             return Err(

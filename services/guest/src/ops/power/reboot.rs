@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use engine_core::{Record, Restart};
+use guestd_registry::engine;
 use quorate_daemon::{clock::now, status, telemetry::chain};
 use quorate_formats::guest::start_timeout;
 use quorate_types::{GuestKind, Reason, Vmid};
@@ -15,11 +16,9 @@ use super::{
 use crate::{
     admit::{Caller, Intent, admit_holding, check_early},
     checks::settings,
-    engine::{self, GuestLock},
-    error::{Error, HostError, VmError},
-    ha::{self, check_ha_restarts},
+    error::{Error, HostError, RegistryError, VmError},
+    guests::Guests,
     ops::backup::stop_mode,
-    registry::Guests,
 };
 
 /// How long a reboot waits for HA to start the guest again.
@@ -37,7 +36,7 @@ pub(crate) async fn reboot(
     let config =
         admit_holding(guests, (vmid, kind), &guest_lock, Intent::Reboot, Caller::USER).await?.config.clone();
     if !guests.is_running(vmid) {
-        return Err(Error::NotRunning(vmid.get()));
+        return Err(RegistryError::NotRunning(vmid.get()).into());
     }
     let is_managed = check_reboot(guests, vmid).await?;
     settings::check(vmid, kind, &config)?;
@@ -50,10 +49,10 @@ pub(crate) async fn reboot(
     let stops = guests.tasks.stop_count(vmid);
     let operation = guests.volumes.journal.begin(vmid);
     let deadline = now().saturating_add(timeout.as_secs());
-    let restart = stop_mode::pid_of(guests, vmid).map(|pid| Restart { pid, deadline });
+    let restart = guests.pid_of(vmid).map(|pid| Restart { pid, deadline });
     let recorded = match guests.tasks.request_restart(vmid) {
         Ok(()) => operation.save(Record { restart, ..operation.record() }).await.map_err(Error::from),
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     };
     // A full disk or config store must not prevent a reboot.
     if let Err(error) = recorded {
@@ -77,7 +76,7 @@ pub(crate) async fn reboot(
     if !guests.tasks.is_busy(vmid) {
         result = stop_mode::record_restart(guests, vmid, result);
     }
-    engine::settle(guests, &operation, GuestLock::Held(guest_lock)).await;
+    engine::settle(guests, &operation, Some(guest_lock)).await;
     result
 }
 
@@ -85,16 +84,16 @@ pub(crate) async fn reboot(
 pub(crate) async fn check_reboot(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
     let is_managed = check_ha_covers(guests, vmid).await?;
     if is_managed {
-        check_ha_restarts(guests, vmid).await?;
+        guests.fencing.check_ha_restarts(vmid).await?;
     }
     Ok(is_managed)
 }
 
 /// Returns whether HA manages the guest, and rejects a managed one that the node's lease does not list.
 pub(crate) async fn check_ha_covers(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
-    let is_managed = ha::state_of(guests, vmid).await?.is_managed;
+    let is_managed = guests.fencing.state_of(vmid).await?.is_managed;
     // HA does not start a resource in the error state, and its lease does not list it.
-    if is_managed && !ha::local_lease(guests).guarded.contains(&vmid.into()) {
+    if is_managed && !guests.fencing.local_lease().guarded.contains(&vmid.into()) {
         return Err(HostError::HaNoLease(vmid.get()).into());
     }
     Ok(is_managed)
@@ -126,6 +125,15 @@ async fn wait_for_ha_start(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use quorate_daemon::clock::since_boot;
+    use quorate_formats::ha::{
+        LocalLease,
+        disarm::{self, Disarm},
+        resources,
+    };
+
     use super::*;
     use crate::{
         ops::power::{start::start, stop::stop},
@@ -179,5 +187,25 @@ mod tests {
             assert_eq!((is_running, error.as_deref()), (!is_stopped, is_stopped.then_some(cancelled)));
         }
         assert!(guests.volumes.journal.entries(Some(vmid)).await.unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_reboot_is_rejected_while_ha_would_not_start_the_guest_again() {
+        let configd = FakeStore::default();
+        configd.put(resources::PATH, "vm: 100\n");
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        // The leases of a crashed, a stopped and a running had.
+        for (seconds, is_allowed) in [(0, false), (600, false), (100, true)] {
+            let until = since_boot() + Duration::from_secs(seconds);
+            let lease =
+                LocalLease { until, epoch: 1, guarded: [vmid.into()].into(), ..LocalLease::default() };
+            fs::write(guests.root.run_dir().join(LocalLease::FILE), lease.print()).unwrap();
+            assert_eq!(check_reboot(&guests, vmid).await.is_ok(), is_allowed, "{seconds}");
+        }
+        for (mode, is_managed) in [(Disarm::Freeze, None), (Disarm::Ignore, Some(false))] {
+            configd.put(disarm::PATH, mode.print());
+            assert_eq!(check_reboot(&guests, vmid).await.ok(), is_managed);
+        }
     }
 }

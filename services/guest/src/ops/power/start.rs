@@ -8,12 +8,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::BoxFuture;
 use guest_core::command_line::Running;
+use guestd_fencing::HaState;
 use guestd_qemu::isolation;
+use guestd_registry::{GuestLock, awaited_storages::blame_storage, lease};
+use guestd_replication::{Starter, vm::Purpose};
 use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, settings::Finding};
 use quorate_types::{GuestKind, Vmid};
-use tokio::sync::OwnedMutexGuard;
 
 use super::{
     container,
@@ -28,13 +31,10 @@ use crate::{
         capacity::check_failover_capacity,
         firewall,
         settings::{self, check_settings},
-        storages::blame_storage,
     },
     error::{Error, VolumeError},
-    ha::{HaState, takeover},
+    guests::Guests,
     ops::disk::templates,
-    registry::{Guests, lease},
-    replication::sync::Purpose,
 };
 
 /// How long a start waits for an image whose open blocks.
@@ -82,7 +82,7 @@ pub(crate) async fn start(guests: &Arc<Guests>, vmid: Vmid, options: StartOption
 pub(crate) async fn start_holding_lock(
     guests: &Arc<Guests>,
     vmid: Vmid,
-    guest_lock: &OwnedMutexGuard<()>,
+    guest_lock: &GuestLock,
     options: StartOptions,
 ) -> Result<(), Error> {
     let began = Instant::now();
@@ -101,13 +101,17 @@ pub(crate) async fn start_holding_lock(
         // A process that is left keeps the lease until its supervisor sees it exit.
         Err(error) if guests.is_running(vmid) => return Err(error),
         Err(error) => {
-            let error = if for_ha { blame_storage(guests, config, error).await } else { error };
+            let error = if for_ha && !error.is_retryable() {
+                blame_storage(guests, config, error).await
+            } else {
+                error
+            };
             lease::release(guests, vmid).await;
             return Err(error);
         }
     };
     if !for_ha {
-        takeover::forget_fences(guests, vmid).await;
+        guests.fencing.forget_fences(vmid).await;
     }
     record_start(guests, vmid, pid, began, findings);
     if options.runs_hooks() {
@@ -120,7 +124,7 @@ pub(crate) async fn start_holding_lock(
 async fn admit_start<'a>(
     guests: &'a Guests,
     vmid: Vmid,
-    guest_lock: &'a OwnedMutexGuard<()>,
+    guest_lock: &'a GuestLock,
     options: &StartOptions,
 ) -> Result<Admitted<'a>, Error> {
     if let Some(name) = guests.vm(vmid).and_then(|vm| vm.stuck_on.get().cloned()) {
@@ -153,8 +157,8 @@ async fn start_with_lease(
     ha: HaState,
 ) -> Result<u32, Error> {
     let (for_ha, guard_epoch) = (options.caller.is_ha(), ha.guard_epoch());
-    let late_writer = takeover::late_writer(guests, vmid).await?;
-    let cause = takeover::fence_previous(guests, vmid, config, for_ha, late_writer.is_some()).await?;
+    let late_writer = guests.fencing.late_writer(vmid).await?;
+    let cause = guests.fencing.fence_previous(vmid, config, for_ha, late_writer.is_some()).await?;
     // had has checked the start of an HA guest when it was requested, and a guest that ran before takes no further capacity.
     if !(for_ha || options.was_running || options.is_restart) {
         check_failover_capacity(guests, vmid).await?;
@@ -176,7 +180,9 @@ async fn start_with_lease(
         }
     };
     let marked = match cause {
-        Some(cause) => takeover::mark(guests, vmid, kind, config, for_ha, cause).await,
+        Some(cause) => {
+            guests.fencing.mark_takeover(vmid, kind, config, for_ha, cause).await.map_err(Error::from)
+        }
         None => Ok(()),
     };
     if let Some(vm) = paused_vm {
@@ -243,8 +249,12 @@ pub(super) async fn check_plan(
     Ok(())
 }
 
-/// Fails if this node could not start another node's VM, as when it lacks an ISO image, a bridge, a device or the hookscript.
-pub(crate) async fn check_can_take_over(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
-    guests.hold.check_start(vmid)?;
-    check_restart(guests, vmid, GuestKind::Vm, config).await
+impl Starter for Guests {
+    fn obstacle<'a>(&'a self, vmid: Vmid, config: &'a VmConfig) -> BoxFuture<'a, Option<String>> {
+        let check = async move {
+            self.hold.check_start(vmid)?;
+            check_restart(self, vmid, GuestKind::Vm, config).await
+        };
+        Box::pin(async move { check.await.err().map(|error| quorate_daemon::telemetry::chain(&error)) })
+    }
 }

@@ -3,18 +3,17 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use guestd_qemu::{agent, qmp::QmpError, vm::Vm};
+use guestd_registry::GuestLock;
 use quorate_formats::guest::references;
 use quorate_types::Vmid;
 use serde_json::Value;
-use tokio::sync::OwnedMutexGuard;
 
 use super::hookscript;
 use crate::{
     admit::{self, Caller, Intent, admit_holding, check_early},
-    error::{Error, HostError, VmError, VolumeError},
-    ha::fence::{self, is_fenced, kill_fenced},
+    error::{Error, HostError, RegistryError, VmError, VolumeError},
+    guests::Guests,
     ops::migrate,
-    registry::Guests,
 };
 
 /// Shuts a guest down gracefully. Returns whether it had to be stopped by force.
@@ -26,13 +25,13 @@ pub(crate) async fn shut_down(
     caller: Caller,
 ) -> Result<bool, Error> {
     check_early(guests, vmid, Intent::Shutdown, caller).await?;
-    if force && is_fenced(guests, vmid) {
+    if force && guests.fencing.is_fenced(vmid) {
         return stop(guests, vmid, caller).await;
     }
     // An operation on a VM that waits for its images can hold the guest lock without limit.
     let is_blocked = async {
         tokio::time::sleep(timeout).await;
-        force && caller.is_ha() && caller.skips_lock() && fence::is_suspended(guests, vmid)
+        force && caller.is_ha() && caller.skips_lock() && guests.fencing.is_suspended(vmid)
     };
     let guest_lock = tokio::select! {
         guest_lock = guests.lock_guest(vmid) => guest_lock,
@@ -56,7 +55,7 @@ pub(crate) async fn shut_down(
 pub(crate) async fn power_down(
     guests: &Guests,
     vmid: Vmid,
-    guest_lock: OwnedMutexGuard<()>,
+    guest_lock: GuestLock,
     timeout: Duration,
     force: bool,
 ) -> Result<bool, Error> {
@@ -72,7 +71,7 @@ pub(crate) async fn power_down(
     hookscript::announce_stop(guests, vmid).await;
     let request = agent::shut_down(&vm).await;
     // The button of a suspended VM waits, which must count towards the timeout.
-    let is_deferred = request.is_none() && fence::is_suspended(guests, vmid);
+    let is_deferred = request.is_none() && guests.fencing.is_suspended(vmid);
     if request.is_none() && !is_deferred {
         press_power_button(&vm).await?;
     }
@@ -110,7 +109,7 @@ async fn press_power_button(vm: &Vm) -> Result<(), Error> {
 /// Stops a guest immediately, and returns whether it was running. Works without quorum.
 pub(crate) async fn stop(guests: &Guests, vmid: Vmid, caller: Caller) -> Result<bool, Error> {
     check_early(guests, vmid, Intent::Stop, caller).await?;
-    let was_fenced = caller.is_ha() && kill_fenced(guests, vmid);
+    let was_fenced = caller.is_ha() && guests.fencing.kill_fenced(vmid);
     let hung = guests.hung(vmid);
     if let Some(hung) = &hung {
         check_stop(guests, vmid, caller).await?;
@@ -133,7 +132,9 @@ pub(crate) async fn stop(guests: &Guests, vmid: Vmid, caller: Caller) -> Result<
     hookscript::announce_stop(guests, vmid).await;
     match await_exit(guests, vmid, vm.terminate()).await {
         // It will never run again. Its last writes may still arrive, so it keeps its lease, and HA must keep waiting.
-        Err(Error::Volume(VolumeError::StorageHung { name, .. })) if !caller.is_ha() => {
+        Err(Error::Registry(RegistryError::Volume(VolumeError::StorageHung { name, .. })))
+            if !caller.is_ha() =>
+        {
             tracing::warn!(vmid = vmid.get(), storage = name, "QEMU was killed, but waits for a storage");
             let _ = vm.stuck_on.set(name);
             guests.notify_changed(vmid);
@@ -177,10 +178,18 @@ async fn check_stop(guests: &Guests, vmid: Vmid, caller: Caller) -> Result<(), E
     match admit::check(guests, vmid, Intent::Stop, caller).await {
         Ok(_) => Ok(()),
         // An incoming QEMU may be stopped although another node owns the configuration.
-        Err(Error::OnOtherNode { .. }) if caller.skips_lock() || is_incoming(guests, vmid) => Ok(()),
+        Err(Error::Registry(RegistryError::OnOtherNode { .. }))
+            if caller.skips_lock() || is_incoming(guests, vmid) =>
+        {
+            Ok(())
+        }
         // The configuration is needed only for its lock.
-        Err(Error::ConfigSyntax { .. }) if caller.skips_lock() => Ok(()),
-        Err(Error::GuestUnknown(_)) if caller.skips_lock() && guests.is_running(vmid) => Ok(()),
+        Err(Error::Registry(RegistryError::ConfigSyntax { .. })) if caller.skips_lock() => Ok(()),
+        Err(Error::Registry(RegistryError::GuestUnknown(_)))
+            if caller.skips_lock() && guests.is_running(vmid) =>
+        {
+            Ok(())
+        }
         Err(error) => Err(error),
     }
 }
@@ -205,14 +214,14 @@ mod tests {
             |skip_lock: bool| shut_down(&guests, vmid, Duration::ZERO, true, Caller::of(true, skip_lock));
 
         configd.put(CONFIG, "lock: backup\n");
-        assert!(matches!(by_ha(false).await, Err(Error::Locked { vmid: 100, .. })));
+        assert!(matches!(by_ha(false).await, Err(Error::Registry(RegistryError::Locked { vmid: 100, .. }))));
         configd.put(CONFIG, "lock: migrate\n");
         by_ha(false).await.unwrap();
 
         configd.put(CONFIG, "memory: 16\n");
         let import = guests.volumes.journal.begin(vmid);
         import.reserve(&["local:100/vm-100-disk-0.raw".parse().unwrap()]).await.unwrap();
-        assert!(matches!(by_ha(false).await, Err(Error::TaskRunning(100))));
+        assert!(matches!(by_ha(false).await, Err(Error::Registry(RegistryError::TaskRunning(100)))));
         by_ha(true).await.unwrap();
         shut_down(&guests, vmid, Duration::ZERO, true, Caller::USER).await.unwrap();
     }

@@ -17,8 +17,7 @@ use super::{reboot, stop};
 use crate::{
     admit::{Caller, Intent, check_config},
     error::{Error, HostError, VmError},
-    ha::{self, check_ha_armed},
-    registry::Guests,
+    guests::Guests,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -85,11 +84,11 @@ async fn wait_for_manager(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
 /// before it acts on a request to start the guest.
 pub(crate) async fn is_being_stopped(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
     let is_requested = matches!(
-        ha::requested_state(guests, vmid).await?,
+        guests.fencing.requested_state(vmid).await?,
         Some(RequestedState::Stopped | RequestedState::Disabled)
     );
     if is_requested {
-        check_ha_armed(guests, vmid).await?;
+        guests.fencing.check_ha_armed(vmid).await?;
         wait_for_manager(guests, vmid).await?;
     }
     Ok(is_requested)
@@ -97,7 +96,7 @@ pub(crate) async fn is_being_stopped(guests: &Guests, vmid: Vmid) -> Result<bool
 
 /// Returns whether a rollback starts the guest on behalf of HA. Rejects a guest that HA does not want to run on this node.
 pub(crate) async fn check_start_after_rollback(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
-    if !ha::state_of(guests, vmid).await?.is_managed {
+    if !guests.fencing.state_of(vmid).await?.is_managed {
         return Ok(false);
     }
     let service = ha_service(guests, vmid).await?;
@@ -116,7 +115,7 @@ async fn request_state(
     let intent =
         if state == RequestedState::Started { Intent::Start { has_run: false } } else { Intent::Stop };
     check_config(vmid, &guests.load_config(vmid).await?.config, intent, Caller::user(skip_lock))?;
-    check_ha_armed(guests, vmid).await?;
+    guests.fencing.check_ha_armed(vmid).await?;
     Ok(write_state(guests, vmid, state, MANAGER_TIMEOUT).await?)
 }
 

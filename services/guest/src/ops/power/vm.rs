@@ -3,10 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use guest_core::command_line::{Disk, Running};
+use guestd_fencing::RiskReport;
 use guestd_qemu::{
     plan::{Plan, image},
     replication,
     vm::Vm,
+};
+use guestd_replication::{
+    guard,
+    vm::{Purpose, permit_launch},
 };
 use quorate_formats::guest::{VmConfig, cloud_init, drive, network, settings};
 use quorate_types::{GuestKind, Vmid};
@@ -16,13 +21,12 @@ use super::start::{self, StartOptions};
 use crate::{
     checks::{self, firewall},
     error::Error,
-    ha::{exemption::Admission, late_writes},
+    guests::Guests,
     ops::{
         cloud_init::{cloud_init_data, future_cloud_init_image, generate_cloud_init, instance_id},
         configure::change::apply_supported_pending,
+        supervisor,
     },
-    registry::{Guests, supervisor},
-    replication::sync::{self, Purpose},
 };
 
 /// The parameters of a QEMU start.
@@ -53,11 +57,11 @@ pub(super) fn update_config(guests: &Guests, config: &mut VmConfig, options: &St
 /// Starts QEMU, paused, with the block graph that replication permits. On failure, no process is left.
 pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> Result<Arc<Vm>, Error> {
     let mut permit =
-        Box::pin(sync::permit_launch(guests, options.vmid, options.config, options.purpose)).await?;
+        Box::pin(permit_launch(&guests.replication, options.vmid, options.config, options.purpose)).await?;
     loop {
         match Box::pin(launch_qemu(guests, &options, permit.graph())).await {
-            Ok(vm) => return permit.launched(guests, &vm).await.map(|()| vm),
-            Err(_) if permit.failed(guests).await? => {}
+            Ok(vm) => return Ok(permit.launched(&vm).await.map(|()| vm)?),
+            Err(_) if permit.failed().await? => {}
             Err(error) => return Err(error),
         }
     }
@@ -92,16 +96,16 @@ async fn launch_qemu(
         generate_cloud_init(guests, vmid, config).await?;
     }
     let risks =
-        if guard_epoch.is_some() { late_writes::examine(guests, config).await? } else { Default::default() };
-    let admission = Admission::new(guests, vmid);
-    admission.wait(risks.values().next().cloned()).await?;
+        if guard_epoch.is_some() { guests.fencing.examine_locks(config).await? } else { Default::default() };
+    let report = RiskReport::new(&guests.fencing, vmid);
+    report.wait(risks.values().next().cloned()).await?;
     let node = &guests.storages.node;
     let launched =
         guestd_qemu::launch::launch(node, &guests.vms, plan, config, incoming, guard_epoch, timeout);
     let vm = Arc::new(launched.await?);
     if guard_epoch.is_some() {
-        late_writes::record(guests, vmid, &risks);
-        crate::ha::record_first_marks(guests, vmid, config).await;
+        guests.fencing.record_risks(vmid, &risks);
+        guests.fencing.record_first_marks(vmid, config).await;
     }
     supervisor::vm::supervise(guests, vm.clone());
     Ok(vm)
@@ -150,7 +154,7 @@ pub(super) async fn check_plan(
     resumed: Option<Running>,
 ) -> Result<(), Error> {
     settings::check_runnable(next).map_err(Error::setting(vmid))?;
-    sync::check_start(guests, vmid, next).await?;
+    guard::check_start(guests, vmid, next).await?;
     plan(guests, vmid, next, resumed, false, None).await.map(drop)
 }
 

@@ -36,19 +36,18 @@ use super::{DEFAULT_STORAGE, Restorer, Unpacked, identity, replaced_volumes};
 use crate::{
     admit::Reservation,
     checks::{bridges, privileges},
-    error::{Error, VolumeError},
+    error::{CopyError, Error, RegistryError, VolumeError},
+    guests::{Guests, Task},
     ops::{
         backup::{
             compression::Decompressor,
             retention,
             tar::{self, Terminated},
-            vma_writer::{CopyError, Throttle},
+            vma_writer::Throttle,
         },
         configure::container::{bytes_of, renew_mac_addresses},
         create::container::{apply_container_entries, host_key},
     },
-    registry::Guests,
-    task::Task,
 };
 
 /// How much of an archive is searched for the configuration and the firewall file, which come first.
@@ -87,7 +86,7 @@ pub(super) async fn open(
     let ((text, rules), content) =
         head.map_err(|error| Error::Archive { path: path.to_owned(), source: CopyError::Archive(error) })?;
     let (archived, remarks) = copy::from_archive(&text, trust)
-        .map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+        .map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
     bridges::check_archived(guests, access, &archived, &request.entries).await?;
     remarks.into_iter().for_each(|remark| task.progress.log(remark));
     let mut config = archived.clone();
@@ -217,7 +216,7 @@ async fn extract_backup(
             content.into_inner().into_inner().1.finish().map_err(CopyError::Archive)
         });
         extracted.map_err(|source| match source {
-            CopyError::Cancelled => Error::Cancelled(vmid.get()),
+            CopyError::Cancelled => RegistryError::Cancelled(vmid.get()).into(),
             source => Error::Archive { path, source },
         })?;
         if is_copy {
@@ -269,10 +268,11 @@ fn parse_head(head: impl io::Read) -> io::Result<(Vec<u8>, Vec<u8>)> {
 
 #[cfg(test)]
 mod tests {
+    use guestd_registry::task::ProgressSink;
+
     use super::*;
     use crate::{
         checks::access::Access,
-        task::ProgressSink,
         testing::{FakeStore, guests},
     };
 

@@ -9,10 +9,10 @@ use quorate_types::GuestKind;
 
 use super::{container::read_head, find, vma_reader::VmaReader};
 use crate::{
-    checks::{access::Access, earlier_guests},
-    error::Error,
-    ops::configure::view::masked,
-    registry::Guests,
+    checks::access::Access,
+    error::{Error, RegistryError},
+    guests::Guests,
+    ops::{backup::earlier_guests, configure::view::masked},
 };
 
 /// The configuration in an archive, as the caller may see it.
@@ -28,7 +28,7 @@ pub(crate) async fn config(guests: &Guests, archive: &str, access: Access) -> Re
     let text = place.io(move || Ok(File::open(path).and_then(|file| read_config(file, kind)))).await?;
     let text = text.map_err(|error| {
         let reason = format!("cannot read '{}': {}", excerpt(archive), chain(&error));
-        Error::InvalidField { field: "archive", reason }
+        RegistryError::InvalidField { field: "archive", reason }
     })?;
     let text = if access == Access::Full { text.into() } else { masked(text.into()) };
     Ok(String::from_utf8_lossy(&text).into_owned())

@@ -33,18 +33,16 @@ use quorate_types::{GuestKind, Vmid};
 
 use crate::{
     admit::Reservation,
-    checks::{access::Access, earlier_guests},
-    error::{Error, VolumeError},
+    checks::access::Access,
+    error::{CopyError, Error, RegistryError, VolumeError},
+    guests::{Guests, Task},
     ops::{
-        backup::{
-            archives::DUMP, compression::Decompressor, retention, stream::Inlet, vma_writer::CopyError,
-        },
+        backup::{archives::DUMP, compression::Decompressor, earlier_guests, retention, stream::Inlet},
+        create::vmid::inherited,
         disk::templates,
         power::start::{self, StartOptions},
         snapshot::{native, vm::memory},
     },
-    registry::{Guests, vmid::inherited},
-    task::Task,
 };
 
 /// The storage of last resort for restored volumes.
@@ -101,7 +99,7 @@ pub(crate) async fn restore_stream(
     request: &RestoreRequest,
     inlet: Inlet,
 ) -> Result<(), Error> {
-    let cancelled = || Error::Cancelled(request.vmid);
+    let cancelled = || RegistryError::Cancelled(request.vmid).into();
     let (stream, feed) = task.cancelled.run_until_cancelled(inlet.open()).await.ok_or_else(cancelled)??;
     let mut restore = pin!(restore_from(guests, task, kind, request, Access::Full, Some(Held::new(stream))));
     let fed = tokio::select! {
@@ -241,10 +239,12 @@ async fn archive_trust(
         _ if !force => VmConfig::default(),
         Ok(loaded) => loaded.config,
         // The reservation of the VMID reports those that are an obstacle.
-        Err(Error::GuestUnknown(_) | Error::OnOtherNode { .. } | Error::ConfigSyntax { .. }) => {
-            VmConfig::default()
-        }
-        Err(error) => return Err(error),
+        Err(
+            RegistryError::GuestUnknown(_)
+            | RegistryError::OnOtherNode { .. }
+            | RegistryError::ConfigSyntax { .. },
+        ) => VmConfig::default(),
+        Err(error) => return Err(error.into()),
     };
     Ok(Trust::Known(Box::new(present)))
 }
@@ -269,7 +269,7 @@ async fn find(guests: &Guests, archive: &str) -> Result<PathBuf, Error> {
     let file =
         archive.parse::<FileId>().ok().filter(|file| file.kind() == FileType::Backup).ok_or_else(|| {
             let reason = format!("'{archive}' is neither an absolute path nor STORAGE:backup/NAME");
-            Error::InvalidField { field: "archive", reason }
+            RegistryError::InvalidField { field: "archive", reason }
         })?;
     let storage = guests.storages.backup_storage(file.storage()).await?;
     let path = storage.directory()?.join(DUMP).join(file.name());

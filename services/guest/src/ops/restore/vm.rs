@@ -26,18 +26,13 @@ use super::{DEFAULT_STORAGE, Restorer, Unpacked, identity, replaced_volumes, vma
 use crate::{
     admit::Reservation,
     checks::{access::Access, bridges, privileges},
-    error::{Error, HostError},
+    error::{CopyError, Error, HostError, RegistryError},
+    guests::{Guests, Task},
     ops::{
-        backup::{
-            compression::Decompressor,
-            retention,
-            vma_writer::{CopyError, Throttle},
-        },
+        backup::{compression::Decompressor, retention, vma_writer::Throttle},
         cloud_init::{self, restore_cloud_init_drive},
         configure::vm::{mac_prefix, resolve_value},
     },
-    registry::Guests,
-    task::Task,
 };
 
 /// New disks of a guest, by their keys, with their sizes in bytes.
@@ -73,10 +68,11 @@ pub(super) async fn open(
     let reader = opened.await?.map_err(|source| Error::Archive { path: path.to_owned(), source })?;
     let archived = read_config(&reader.header, vmid, trust).map_err(|why| match why {
         Some(error) => error,
-        None => Error::InvalidField {
+        None => RegistryError::InvalidField {
             field: "archive",
             reason: "the archive contains no VM configuration".to_owned(),
-        },
+        }
+        .into(),
     })?;
     if access != Access::Full {
         let config = preview(vmid, &archived)?;
@@ -155,7 +151,7 @@ fn preview(vmid: Vmid, archived: &ArchivedConfig) -> Result<VmConfig, Error> {
 fn read_config(header: &Header, vmid: Vmid, trust: &Trust) -> Result<ArchivedConfig, Option<Error>> {
     let bytes = header.file(config::FILE).ok_or(None)?;
     let mut archived = ArchivedConfig::parse_trusting(bytes, trust)
-        .map_err(|source| Some(Error::ConfigSyntax { vmid: vmid.get(), source }))?;
+        .map_err(|source| Some(RegistryError::ConfigSyntax { vmid: vmid.get(), source }.into()))?;
     archived.retain_disks(|disk| header.devices.iter().any(|device| device.name == disk.device));
     Ok(archived)
 }

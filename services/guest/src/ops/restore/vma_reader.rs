@@ -15,9 +15,9 @@ use guestd_volumes::block::{
     writer::{DiskWriter, Target},
 };
 
-use crate::ops::backup::{
-    compression::Decompressor,
-    vma_writer::{CopyError, Throttle},
+use crate::{
+    error::CopyError,
+    ops::backup::{compression::Decompressor, vma_writer::Throttle},
 };
 
 /// A target that is open.

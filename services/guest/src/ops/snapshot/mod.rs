@@ -14,6 +14,7 @@ pub(crate) mod vm;
 use std::sync::Arc;
 
 use engine_core::Snapshot;
+use guestd_registry::engine::Operation;
 use quorate_daemon::clock::now;
 use quorate_formats::guest::{
     VmConfig, VolumeId,
@@ -24,12 +25,12 @@ use quorate_formats::guest::{
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
 
-use self::sections::{check_name, find_snapshot};
+use self::sections::find_snapshot;
 use crate::{
     admit::{Admitted, Caller, Intent, admit},
     checks::access::Access,
-    engine::Operation,
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::{
         backup::stop_mode::record_restart,
         kind_of,
@@ -38,7 +39,6 @@ use crate::{
             through_ha,
         },
     },
-    registry::Guests,
 };
 
 /// A validated rollback that has not changed the guest yet.
@@ -65,9 +65,9 @@ pub(crate) async fn create(
     let kind = kind_of(request.r#type());
     if kind == GuestKind::Container && request.with_memory {
         let reason = "the memory of a container cannot be saved".to_owned();
-        return Err(Error::InvalidField { field: "with_memory", reason });
+        return Err(RegistryError::InvalidField { field: "with_memory", reason }.into());
     }
-    check_name(&request.name)?;
+    guestd_volumes::check_snapshot_name(&request.name)?;
     text_limits::check("description", &request.description, None)?;
     let mut guest = admit(guests, (vmid, kind), Intent::WriteDisks, Caller::USER).await?;
     let operation = &guests.volumes.journal.begin(vmid);
@@ -178,7 +178,7 @@ pub(crate) async fn revert(
     let (guests, vmid, kind) = (&guest.guests().shared(), guest.vmid(), guest.kind);
     let snapshot = find_snapshot(vmid, &guest.config, name)?;
     native::check_complete(name, &snapshot)?;
-    crate::replication::scheduled::check_snapshot(guests, vmid, name, &snapshot).await?;
+    guestd_replication::snapshot::check_usable(guests, vmid, name, &snapshot).await?;
     let has_memory = kind == GuestKind::Vm && vm::has_memory(&snapshot);
     let (named, starts) = ((name, &snapshot), start || has_memory);
     let for_ha = starts && through_ha::check_start_after_rollback(guests, vmid).await?;

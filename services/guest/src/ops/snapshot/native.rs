@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use engine_core::{SNAPSHOT_STATE, Snapshot};
+use guestd_registry::engine::Operation;
 use guestd_volumes::has_native_snapshots;
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
@@ -17,59 +18,29 @@ use quorate_formats::guest::{
 use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 
-use super::{sections::check_name, vm::memory};
+use super::vm::memory;
 use crate::{
     admit::Admitted,
-    engine::Operation,
-    error::{Error, VolumeError},
-    registry::Guests,
+    error::{Error, RegistryError, VolumeError},
+    guests::Guests,
 };
 
 /// Rejects a snapshot whose creation or deletion was interrupted.
 pub(crate) fn check_complete(name: &str, snapshot: &VmConfig) -> Result<(), Error> {
     let reason =
         format!("snapshot '{name}' is incomplete, as its creation or deletion was interrupted; delete it");
-    snapshot.get(SNAPSHOT_STATE).map_or(Ok(()), |_| Err(Error::InvalidField { field: "name", reason }))
+    snapshot
+        .get(SNAPSHOT_STATE)
+        .map_or(Ok(()), |_| Err(RegistryError::InvalidField { field: "name", reason }.into()))
 }
 
-/// Creates, applies or deletes a snapshot of a volume. A qcow2 file must not be open in QEMU.
-pub(crate) async fn snapshot_volume(
-    guests: &Guests,
-    volume: &VolumeId,
-    action: SnapshotAction,
-    name: &str,
-) -> Result<(), Error> {
-    let name = name.to_owned();
-    Ok(guests
-        .storages
-        .with_plugin(volume, move |plugin, volume| plugin.snapshot(volume, action, &name))
-        .await?)
-}
-
-/// The names of a volume's snapshots on its storage; none if that has no native ones.
-pub(crate) async fn native_snapshots(guests: &Guests, volume: &VolumeId) -> Result<Vec<String>, Error> {
-    if !has_native_snapshots(&guests.storages.storage_config().await?, volume) {
-        return Ok(Vec::new());
-    }
-    Ok(guests.storages.with_plugin(volume, |plugin, volume| plugin.snapshots(volume)).await?)
-}
-
-/// Whether a volume has this native snapshot.
-pub(crate) async fn has_native_snapshot(
-    guests: &Guests,
-    volume: &VolumeId,
-    name: &str,
-) -> Result<bool, Error> {
-    Ok(native_snapshots(guests, volume).await?.iter().any(|one| one == name))
-}
-
-/// Like [`has_native_snapshot`], but fails if the storage does not allow a rollback to it.
+/// Like [`guestd_volumes::Storages::has_native_snapshot`], but fails if the storage does not allow a rollback to it.
 pub(crate) async fn check_native_rollback(
     guests: &Guests,
     volume: &VolumeId,
     name: &str,
 ) -> Result<bool, Error> {
-    if !has_native_snapshot(guests, volume, name).await? {
+    if !guests.storages.has_native_snapshot(volume, name).await? {
         return Ok(false);
     }
     let name = name.to_owned();
@@ -86,7 +57,7 @@ pub(crate) async fn prepare_snapshot(
 ) -> Result<(), Error> {
     for volume in volumes {
         // It is not ours to delete after a failure.
-        if has_native_snapshot(guest.guests(), volume, name).await? {
+        if guest.guests().storages.has_native_snapshot(volume, name).await? {
             let reason = format!(
                 "its storage already has a snapshot '{name}' of it; choose another name, or delete it as root with 'delsnapshot --force'"
             );
@@ -121,9 +92,11 @@ pub(crate) async fn delete_native_snapshots(
             }
             continue;
         }
-        let deleted = match has_native_snapshot(guests, volume, name).await {
-            Ok(true) if !is_dry_run => snapshot_volume(guests, volume, SnapshotAction::Delete, name).await,
-            Ok(_) | Err(Error::Volume(VolumeError::VolumeUnknown(_))) => Ok(()),
+        let deleted = match guests.storages.has_native_snapshot(volume, name).await {
+            Ok(true) if !is_dry_run => {
+                guests.storages.snapshot_volume(volume, SnapshotAction::Delete, name).await
+            }
+            Ok(_) | Err(VolumeError::VolumeUnknown(_)) => Ok(()),
             Err(error) => Err(error),
         };
         deleted.map_err(Error::about_key(&reference.key))?;
@@ -136,7 +109,7 @@ pub(crate) async fn describe_unlisted(guests: &Guests, kept: &[Reference]) -> Re
     let storages = guests.storages.storage_config().await?;
     let describe = |one: &Reference| {
         let Section::Named(name) = &one.section else { return None };
-        check_name(name).ok()?;
+        guestd_volumes::check_snapshot_name(name).ok()?;
         let volume = one.volume().filter(|volume| has_native_snapshots(&storages, volume))?;
         Some(format!(
             "snapshot '{name}' stays on {volume}, unlisted; root can delete it with 'delsnapshot --force'"
@@ -154,7 +127,7 @@ pub(super) async fn delete_unlisted(
     name: &str,
 ) -> Result<bool, Error> {
     // Such as the snapshot that linked clones are based on.
-    if check_name(name).is_err() {
+    if guestd_volumes::check_snapshot_name(name).is_err() {
         return Ok(false);
     }
     let (users, mut found) = (guests.volumes.volume_users().await?, BTreeSet::new());
@@ -162,14 +135,14 @@ pub(super) async fn delete_unlisted(
         if let Some(volume) = reference.volume()
             && reference.owner() == Some(vmid)
             && !reference.is_cloudinit()
-            && has_native_snapshot(guests, volume, name).await?
+            && guests.storages.has_native_snapshot(volume, name).await?
         {
             users.check_snapshot(volume, vmid, name)?;
             found.insert(volume.without_base());
         }
     }
     for volume in &found {
-        snapshot_volume(guests, volume, SnapshotAction::Delete, name).await?;
+        guests.storages.snapshot_volume(volume, SnapshotAction::Delete, name).await?;
         let message = format!("guest {vmid}: deleted an unlisted snapshot '{name}' from {volume}");
         guests.cluster_log(Priority::Notice, message).await;
     }

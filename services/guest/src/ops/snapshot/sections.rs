@@ -1,33 +1,15 @@
 //! Snapshots in a configuration: each is a section with the settings that were in effect.
 
 use guest_core::{archive::config::renew_generation, cloud_init::pinned_dns, command_line::Running};
+use guestd_registry::LoadedConfig;
 use quorate_formats::guest::{VmConfig, cloud_init, references, state_disk::TPM_COPY};
 use quorate_proto::guest::v1::Snapshot;
 use quorate_types::Vmid;
 
-use crate::{
-    error::Error,
-    registry::{Guests, LoadedConfig},
-};
+use crate::{error::Error, guests::Guests};
 
-/// The longest name. Source: qm.conf.
-const NAME_MAX: usize = 40;
 /// Keys that a snapshot has beside those of its guest.
 const SNAPSHOT_KEYS: [&str; 4] = ["snaptime", "vmstate", "snapstate", TPM_COPY];
-
-pub(crate) fn check_name(name: &str) -> Result<(), Error> {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-    let fits = name.len() <= NAME_MAX
-        && name.starts_with(|c: char| c.is_ascii_alphabetic())
-        && name.bytes().all(plain);
-    if fits && !matches!(name.to_ascii_lowercase().as_str(), "pending" | "current") {
-        return Ok(());
-    }
-    let reason = format!(
-        "invalid snapshot name '{name}': expected a letter, then letters, digits, '-' and '_', at most {NAME_MAX} characters"
-    );
-    Err(Error::InvalidField { field: "name", reason })
-}
 
 pub(crate) fn find_snapshot(vmid: Vmid, config: &VmConfig, name: &str) -> Result<VmConfig, Error> {
     // Sections such as `special:cloudinit` are not snapshots.
@@ -125,13 +107,5 @@ mod tests {
         let snapshot = loaded.config.snapshot("c").unwrap();
         remove_section(&mut loaded, "c", &snapshot);
         assert_eq!(parents(&loaded), ["a", "-"]);
-    }
-
-    #[test]
-    fn names_are_short_and_plain() {
-        for bad in ["", "1a", "a b", "current", "PENDING", "a]", &"a".repeat(41)] {
-            assert!(check_name(bad).is_err(), "{bad}");
-        }
-        assert!(check_name("before-upgrade_2").is_ok());
     }
 }

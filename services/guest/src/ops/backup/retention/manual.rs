@@ -10,13 +10,16 @@ use quorate_types::GuestKind;
 
 use super::{Identity, Since, delete, is_unmarked, own_archives, recorded_creation, superfluous, wall_clock};
 use crate::{
-    checks::{access::Access, earlier_guests},
-    error::Error,
+    checks::{access::Access, earlier_guests::administers},
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::{
-        backup::archives::{DUMP, names, parse_retention},
+        backup::{
+            archives::{DUMP, names, parse_retention},
+            earlier_guests,
+        },
         kind_of,
     },
-    registry::Guests,
 };
 
 /// Marks the selected archives and, unless this is a dry run, deletes those that are marked for it.
@@ -34,7 +37,7 @@ pub(crate) async fn prune(
                 "storage '{}' has no retention policy; give one, such as keep-last=3",
                 options.storage
             );
-            Error::InvalidField { field: "prune_backups", reason }
+            RegistryError::InvalidField { field: "prune_backups", reason }
         })?)?;
     let directory = storage.directory()?.join(DUMP);
     let listed = directory.clone();
@@ -44,7 +47,7 @@ pub(crate) async fn prune(
             && (options.r#type == 0
                 || options.r#type() != GuestType::Unspecified && kind_of(options.r#type()) == name.kind)
     });
-    if !earlier_guests::administers(guests, access, &options.storage).await? {
+    if !administers(guests, access, &options.storage).await? {
         let id = |name: &Name| format!("{}:backup/{name}", options.storage);
         let earlier =
             earlier_guests::archives(guests, &options.storage, selected.iter().map(id).collect()).await?;

@@ -12,6 +12,7 @@ use std::{
 };
 
 use guest_core::archive::{Name, Retention, name::Timestamp};
+use guestd_registry::{creation, task::ProgressSink};
 use guestd_volumes::Place;
 use jiff::tz::TimeZone;
 use quorate_formats::{
@@ -24,10 +25,9 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::archives::{DUMP, Destination, names, open, read_notes};
 use crate::{
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::restore::{identity, inspect::read_config},
-    registry::{Guests, creation},
-    task::ProgressSink,
 };
 
 /// The log line of an archive whose place or policy `vzdump.conf` has selected. Such a backup prunes only archives with this
@@ -310,7 +310,7 @@ async fn mark_by_task_history(
     });
     let record = last_creation
         .await
-        .map_err(|error| Error::Unavailable(format!("cannot read the task history: {error}")))?;
+        .map_err(|error| RegistryError::Unavailable(format!("cannot read the task history: {error}")))?;
     let created =
         record.and_then(|record| local_time(i64::try_from(record.upid.start).ok()?, TimeZone::system()));
     // A creation after the backup comes from a wrong clock.

@@ -11,11 +11,11 @@ use crate::{
     admit::{Caller, Intent, admit},
     checks::access::Access,
     error::Error,
+    guests::Guests,
     ops::{
         clone::sequence::{check_before_conversion, may_link},
         disk::templates::make_bases,
     },
-    registry::Guests,
 };
 
 /// Whether a clone that may be linked is. If so, the template's volumes are base images afterwards.

@@ -13,14 +13,14 @@ use quorate_types::Vmid;
 use super::sequence::Cloner;
 use crate::{
     admit::Reservation,
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Task,
     ops::{
         configure::container::renew_mac_addresses,
         create::container::host_key,
         disk::files::copy_files,
-        snapshot::{self, container::unsupported, native::has_native_snapshot},
+        snapshot::{self, container::unsupported},
     },
-    task::Task,
 };
 
 /// Creates the volumes, and returns the clone's configuration.
@@ -61,7 +61,7 @@ pub(super) async fn copy(
         let storage = if request.storage.is_empty() { volume.storage() } else { &request.storage };
         // The volume may have been resized since the snapshot.
         let name = request.snapshot.as_str();
-        let bytes = match !name.is_empty() && has_native_snapshot(guests, volume, name).await? {
+        let bytes = match !name.is_empty() && guests.storages.has_native_snapshot(volume, name).await? {
             true => guests.volumes.open_snapshot(volume, name).await?.virtual_bytes,
             false => guests.volumes.check_volume(volume).await?.virtual_bytes,
         };
@@ -83,7 +83,7 @@ pub(super) async fn copy(
         pause.end().await;
         guests.containers.copy_images(vmid, &later).await
     };
-    task.cancelled.run_until_cancelled(images).await.ok_or(Error::Cancelled(vmid.get()))??;
+    task.cancelled.run_until_cancelled(images).await.ok_or(RegistryError::Cancelled(vmid.get()))??;
     for (from, new) in &subvolumes {
         copy_files(guests, task, from, new).await?;
     }

@@ -12,10 +12,9 @@ use quorate_types::Vmid;
 
 use super::Copied;
 use crate::{
-    error::Error,
+    error::{Error, RegistryError},
+    guests::{Guests, Task},
     ops::{configure::container::allocate_for, disk::files::copy_files},
-    registry::Guests,
-    task::Task,
 };
 
 /// The line that a request names, and its volume.
@@ -60,7 +59,7 @@ pub(super) async fn copy(
     } else {
         let copies = [(from, guests.containers.destination(&new).await?)];
         let copied = task.cancelled.run_until_cancelled(guests.containers.copy_images(vmid, &copies)).await;
-        copied.ok_or(Error::Cancelled(vmid.get()))??;
+        copied.ok_or(RegistryError::Cancelled(vmid.get()))??;
     }
     task.check_cancelled()?;
     guests.volumes.check_copy(&volume).await?;

@@ -10,6 +10,8 @@ mod vm;
 use std::sync::Arc;
 
 use guestd_qemu::{mirror, vm::Vm};
+use guestd_registry::{CREATE_LOCK, LoadedConfig};
+use guestd_replication::guard;
 use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, VolumeId, container::Mount, keys::KeyError, references};
 use quorate_proto::guest::v1::MoveDiskRequest;
@@ -19,12 +21,9 @@ use super::live_copy;
 use crate::{
     admit::{Caller, Intent, Released, admit},
     checks::network_trial,
-    engine::CREATE_LOCK,
-    error::Error,
-    ops::{backup::stop_mode::pid_of, kind_of},
-    registry::{Guests, LoadedConfig},
-    replication::sync::ops::guard,
-    task::Task,
+    error::{Error, RegistryError},
+    guests::{Guests, Task},
+    ops::kind_of,
 };
 
 /// The source of a validated move: a VM's disk with the size and format of its copy, or a container's mount point.
@@ -90,7 +89,7 @@ async fn plan_move(
             guard::check_move(guests, vmid, &disk.key, &disk.volume).await?;
             Ok((disk.volume.clone(), Plan::Vm(vm::plan(guests, vmid, request, disk).await?)))
         }
-        GuestKind::Container if guests.is_running(vmid) => Err(Error::Running(vmid.get())),
+        GuestKind::Container if guests.is_running(vmid) => Err(RegistryError::Running(vmid.get()).into()),
         GuestKind::Container => {
             let (mount, old) = container::find(&loaded.config, request)?;
             check_source(guests, vmid, loaded, request, &old).await?;
@@ -152,7 +151,7 @@ async fn commit(
     let mut guest = locked.readmit().await?;
     let is_unchanged = guest.config.get(key) == locked.loaded.config.get(key);
     let pid = copied.mirror.as_ref().map(|(vm, _)| vm.process.pid());
-    if guest.config.lock() != Some(CREATE_LOCK) || !is_unchanged || pid_of(guests, vmid) != pid {
+    if guest.config.lock() != Some(CREATE_LOCK) || !is_unchanged || guests.pid_of(vmid) != pid {
         let reason =
             format!("the {} was changed, started or stopped during the copy; retry", noun(guest.kind));
         return Err(KeyError::new(key, reason).into());
@@ -184,11 +183,10 @@ const fn noun(kind: GuestKind) -> &'static str {
 mod tests {
     use std::{fs, sync::Once};
 
+    use guestd_registry::task::ProgressSink;
+
     use super::*;
-    use crate::{
-        task::ProgressSink,
-        testing::{FakeStore, guests},
-    };
+    use crate::testing::{FakeStore, guests};
 
     #[test]
     fn only_a_volume_that_nothing_else_needs_is_moved() {

@@ -17,6 +17,7 @@ use quorate_types::{GuestKind, Vmid};
 use super::Copied;
 use crate::{
     error::Error,
+    guests::{Guests, Task},
     ops::{
         backup::vm::disk_bytes,
         disk::{
@@ -25,8 +26,6 @@ use crate::{
             resize::vm::grow_disk,
         },
     },
-    registry::Guests,
-    task::Task,
 };
 
 /// A disk, with the size and format of its copy.
@@ -101,7 +100,7 @@ pub(super) async fn copy(
             if bytes > old_bytes {
                 grow_disk(guests, Some(vm), &disk.block_node(), &disk.volume, bytes).await?;
             }
-            let _admission = crate::ha::late_writes::admit(guests, vmid, key, &volume.to_string()).await?;
+            let _report = guests.fencing.cover_disk(vmid, key, &volume.to_string()).await?;
             mirror::add_target(&guests.volumes, vm, &volume, bytes).await?;
             live_copy::copy(guests, task, vm, key, request.bytes_per_second).await?;
             guests.volumes.check_copy(&volume).await?;

@@ -11,6 +11,7 @@ use guestd_container::{
     stage::{self, Located},
     volumes::{run, volume_failed},
 };
+use guestd_registry::tools;
 use quorate_formats::guest::{
     VmConfig,
     container::{Mount, ROOTFS},
@@ -18,10 +19,7 @@ use quorate_formats::guest::{
 use quorate_types::Vmid;
 
 use super::invalid_disk;
-use crate::{
-    error::Error,
-    registry::{Guests, supervisor::tool},
-};
+use crate::{error::Error, guests::Guests};
 
 /// The file system with this key.
 pub(super) fn find(vmid: Vmid, config: &VmConfig, key: &str) -> Result<Mount, Error> {
@@ -48,7 +46,7 @@ pub(super) async fn check_file_system(
     let located = [Located { mount: mount.clone(), path: image.to_owned() }];
     stage::check_unused(&guests.storages, vmid, &located).await?;
     let arguments = ["-f".as_ref(), "-p".as_ref(), image.as_os_str()];
-    tool::run(guests, vmid, "e2fsck", &arguments).await.map_err(|reason| volume_failed(mount, reason))?;
+    tools::run(guests, vmid, "e2fsck", &arguments).await.map_err(|reason| volume_failed(mount, reason))?;
     Ok(None)
 }
 
@@ -66,7 +64,7 @@ pub(super) async fn grow_file_system(
     let device = loop_device::device_of(&guests.storages, image).await?;
     let grown = match mounted_by {
         Some(container) => grow_mounted(image, device, container).await,
-        None => tool::run(guests, vmid, "resize2fs", &[image.as_os_str()]).await,
+        None => tools::run(guests, vmid, "resize2fs", &[image.as_os_str()]).await,
     };
     grown.map_err(|why| {
         let remedy = format!("to retry, stop the container and run 'pct resize {vmid} {} +0'", mount.key);

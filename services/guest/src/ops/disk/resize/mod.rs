@@ -13,9 +13,9 @@ use quorate_types::{GuestKind, Vmid};
 use super::templates;
 use crate::{
     admit::{Caller, Intent, admit},
-    error::Error,
+    error::{Error, RegistryError},
+    guests::Guests,
     ops::kind_of,
-    registry::Guests,
 };
 
 /// The largest sector size. With `O_DIRECT`, QEMU rejects a raw image that ends within a sector of the host's disk.
@@ -52,7 +52,7 @@ pub(crate) async fn resize(guests: &Guests, vmid: Vmid, request: &ResizeDiskRequ
         let reason = format!(
             "invalid size '{size}': expected at least the current {present}, as a total (40G) or an increment (+8G)"
         );
-        Error::InvalidField { field: "size", reason }
+        RegistryError::InvalidField { field: "size", reason }
     })?;
     let (bytes, resized, mounted_by) = match &line {
         Line::Drive(drive) => {
@@ -74,7 +74,7 @@ pub(crate) async fn resize(guests: &Guests, vmid: Vmid, request: &ResizeDiskRequ
 }
 
 fn invalid_disk(reason: String) -> Error {
-    Error::InvalidField { field: "disk", reason }
+    RegistryError::InvalidField { field: "disk", reason }.into()
 }
 
 /// Replaces the line of a disk that has grown. A pending change stays, and gets the size if it has the same volume.

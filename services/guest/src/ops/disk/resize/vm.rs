@@ -1,6 +1,7 @@
 //! Growing a VM's disk, which QEMU may have open.
 
 use guestd_qemu::vm::Vm;
+use guestd_replication::guard;
 use quorate_formats::guest::{
     Drive, ReadError, VmConfig, VolumeId, drive::Slot, keys::KeyError, volume::Access,
 };
@@ -8,7 +9,7 @@ use quorate_types::Vmid;
 use serde_json::json;
 
 use super::invalid_disk;
-use crate::{error::Error, registry::Guests, replication::sync::ops::resize};
+use crate::{error::Error, guests::Guests};
 
 /// The drive with this key.
 pub(super) fn find(config: &VmConfig, key: &str) -> Result<Drive, Error> {
@@ -33,7 +34,7 @@ pub(super) async fn grow_drive(
     }
     let node = drive.block_node();
     let grow = grow_disk(guests, vm.as_deref(), &node, volume, bytes);
-    resize::both(guests, vmid, (volume, bytes), grow).await.map_err(Error::about_key(key))
+    guard::grow_copies(&guests.replication, vmid, (volume, bytes), grow).await.map_err(Error::about_key(key))
 }
 
 /// Grows a disk, which `vm` has open as the block node `node`. Returns its size, which the storage may have rounded up.

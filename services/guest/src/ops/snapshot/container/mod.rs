@@ -10,6 +10,7 @@ pub(crate) mod native;
 use engine_core::{Record, Restart};
 use guest_core::container::copy::portable;
 use guestd_container::{loop_device, stage};
+use guestd_registry::engine::{Operation, space};
 use quorate_client::Priority;
 use quorate_daemon::clock::now;
 use quorate_formats::guest::{
@@ -29,11 +30,9 @@ use super::{
 use crate::{
     admit::Admitted,
     checks::settings,
-    engine::{Operation, space},
     error::{Error, VolumeError},
-    ha,
+    guests::Guests,
     ops::{configure::container::allocate_for, power::start::check_restart},
-    registry::Guests,
 };
 
 /// How long an interrupted rollback waits for a container that it may have killed, in seconds.
@@ -177,7 +176,7 @@ pub(super) async fn revert(
     let vmid = operation.vmid();
     if let Some(container) = guests.containers.get(vmid) {
         // Without the lock, an interrupted rollback is undone. HA restarts its guests itself.
-        if reverted.is_empty() && !ha::state_of(guests, vmid).await?.is_managed {
+        if reverted.is_empty() && !guests.fencing.state_of(vmid).await?.is_managed {
             let restart = Restart { pid: container.process.pid(), deadline: now() + KILL_TIMEOUT_SECONDS };
             guests.tasks.request_restart(vmid)?;
             operation.save(Record { restart: Some(restart), ..operation.record() }).await?;
@@ -237,6 +236,6 @@ async fn duplicate_volumes(
     }
     tokio::select! {
         copied = guests.containers.copy_images(vmid, &copies) => Ok(copied?),
-        shortage = space::watch_operation(guests, operation, Default::default) => Err(shortage),
+        shortage = space::watch_operation(guests, operation, Default::default) => Err(shortage.into()),
     }
 }

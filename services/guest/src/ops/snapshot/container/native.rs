@@ -8,6 +8,7 @@ use guestd_container::{
     stage::{self, Located},
     volumes,
 };
+use guestd_registry::engine::Operation;
 use guestd_volumes::has_native_snapshots;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
@@ -18,10 +19,8 @@ use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 
 use crate::{
-    engine::Operation,
-    error::{Error, VolumeError},
-    ops::snapshot::native::{has_native_snapshot, snapshot_volume},
-    registry::Guests,
+    error::{Error, RegistryError, VolumeError},
+    guests::Guests,
 };
 
 /// The name of the temporary snapshot, which no snapshot of a user can have.
@@ -54,7 +53,7 @@ pub(crate) async fn with_native_snapshots(
 /// Whether the storage does not know of the file system in a volume. LVM freezes it by itself, and a subvolume is part of ZFS.
 fn needs_freeze(storages: &StorageConfig, volume: &VolumeId) -> bool {
     volume.format() == Format::Raw
-        && storages.get(volume.storage()).is_some_and(|entry| entry.kind == "rbd" || entry.kind == "zfspool")
+        && storages.get(volume.storage()).is_some_and(|entry| entry.kind().needs_freeze())
 }
 
 /// Snapshots these volumes at one instant. After a failure, some may have the snapshot.
@@ -77,7 +76,9 @@ pub(crate) async fn snapshot_mounts(
     let frozen = guests.containers.freeze(vmid, &to_freeze).await?;
     for mount in mounts {
         let Some(volume) = mount.volume() else { continue };
-        snapshot_volume(guests, volume, SnapshotAction::Create, name)
+        guests
+            .storages
+            .snapshot_volume(volume, SnapshotAction::Create, name)
             .await
             .map_err(Error::about_key(&mount.key))?;
     }
@@ -93,7 +94,7 @@ pub(crate) async fn snapshot_mounts(
 
 /// Reverts a volume that is not mounted.
 pub(crate) async fn revert_volume(guests: &Guests, volume: &VolumeId, name: &str) -> Result<(), Error> {
-    snapshot_volume(guests, volume, SnapshotAction::RollBack, name).await?;
+    guests.storages.snapshot_volume(volume, SnapshotAction::RollBack, name).await?;
     if volume.format() == Format::Raw {
         volumes::clear_mount_mark(&guests.volumes.volume_path(volume).await?).await;
     }
@@ -109,7 +110,7 @@ pub(crate) async fn switch_to_snapshot(
 ) -> Result<(), Error> {
     for one in located {
         let Some(volume) = one.mount.volume() else { continue };
-        if !has_native_snapshot(guests, volume, name).await? {
+        if !guests.storages.has_native_snapshot(volume, name).await? {
             continue;
         }
         let image =
@@ -170,7 +171,7 @@ pub(crate) async fn delete_temporary_snapshots(guests: &Guests, config: &VmConfi
 /// LVM-thin.
 pub(crate) async fn discard_temporary_snapshot(guests: &Guests, volume: &VolumeId) -> bool {
     match delete_temporary_snapshot(guests, volume).await {
-        Ok(()) | Err(Error::Volume(VolumeError::VolumeUnknown(_))) => true,
+        Ok(()) | Err(Error::Registry(RegistryError::Volume(VolumeError::VolumeUnknown(_)))) => true,
         Err(error) => {
             tracing::warn!(%volume, error = chain(&error), "cannot delete a temporary snapshot");
             false
@@ -179,9 +180,9 @@ pub(crate) async fn discard_temporary_snapshot(guests: &Guests, volume: &VolumeI
 }
 
 async fn delete_temporary_snapshot(guests: &Guests, volume: &VolumeId) -> Result<(), Error> {
-    if has_native_snapshot(guests, volume, TEMPORARY).await? {
+    if guests.storages.has_native_snapshot(volume, TEMPORARY).await? {
         guests.storages.with_plugin(volume, |plugin, volume| plugin.close(volume, Some(TEMPORARY))).await?;
-        snapshot_volume(guests, volume, SnapshotAction::Delete, TEMPORARY).await?;
+        guests.storages.snapshot_volume(volume, SnapshotAction::Delete, TEMPORARY).await?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::await_job;
 use crate::{
     error::{Error, VolumeError},
-    registry::Guests,
+    guests::Guests,
 };
 
 // These names must not change: a later guestd finds leftovers by them.

@@ -12,6 +12,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use engine_core::Phase;
 use guest_core::command_line::Running;
 use guestd_qemu::{agent, vm::Vm};
+use guestd_registry::{LoadedConfig, engine::Operation};
+use guestd_replication::{guard, snapshot as replicated};
 use guestd_volumes::{has_native_snapshots, reserve, state_file};
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
@@ -34,8 +36,8 @@ use super::{
 };
 use crate::{
     admit::{Admitted, Caller, Intent, check_config},
-    engine::Operation,
-    error::{Error, VmError, VolumeError},
+    error::{Error, RegistryError, VmError, VolumeError},
+    guests::Guests,
     ops::{
         disk::templates,
         power::{
@@ -43,8 +45,6 @@ use crate::{
             vm::{check_rollback, complete_start},
         },
     },
-    registry::{Guests, LoadedConfig},
-    replication::sync::ops::{guard, snapshot as replicated},
 };
 
 /// Pause between two looks at a job of QEMU's.
@@ -129,7 +129,7 @@ pub(super) async fn take(
         if let Some(key) = guest_core::shared_directory::first_key(&guest.config) {
             let reason =
                 format!("a rollback would not revert the files of {key}; take the snapshot without memory");
-            return Err(Error::InvalidField { field: "with_memory", reason });
+            return Err(RegistryError::InvalidField { field: "with_memory", reason }.into());
         }
         let state = match (live.first(), native.first()) {
             (Some(first), _) => first.volume.clone(),
@@ -162,7 +162,7 @@ pub(super) async fn take(
                 .copy_state(&disk.volume, &guests.volumes.volume_path(&copy).await?, state_file::STATE_BYTES)
                 .await?;
         } else {
-            native::snapshot_volume(guests, &disk.volume, SnapshotAction::Create, name).await?;
+            guests.storages.snapshot_volume(&disk.volume, SnapshotAction::Create, name).await?;
         }
     }
     match &vm {
@@ -209,13 +209,13 @@ pub(crate) async fn erase_snapshot(
     force: bool,
 ) -> Result<(), Error> {
     let snapshot = find_snapshot(vmid, &loaded.config, name)?;
-    crate::replication::scheduled::before_snapshot_deletion(guests, vmid, name).await;
+    replicated::before_deletion(&guests.replication, vmid, name).await;
     let unless_forced = |error| if force { Ok(()) } else { Err(error) };
     delete_from_images(guests, vmid, &loaded.config, (name, &snapshot), false)
         .await
         .or_else(unless_forced)?;
     delete_native_snapshots(guests, vmid, name, &snapshot, false).await.or_else(unless_forced)?;
-    replicated::delete(guests, vmid, name, &snapshot).await.or_else(unless_forced)?;
+    replicated::delete(guests, vmid, name, &snapshot).await.map_err(Error::from).or_else(unless_forced)?;
     if let Some(vm) = guests.vm(vmid).filter(|_| memory::volume_of(&snapshot).is_some()) {
         memory::detach(&vm).await?;
     }
@@ -255,11 +255,14 @@ async fn delete_from_images(
         match delete_from_image(guests, vmid, now, (volume, name), is_dry_run).await {
             Err(error)
                 if attached.contains(volume)
-                    && !matches!(error, Error::Volume(VolumeError::VolumeReferenced { .. })) =>
+                    && !matches!(
+                        error,
+                        Error::Registry(RegistryError::Volume(VolumeError::VolumeReferenced { .. }))
+                    ) =>
             {
                 return Err(error);
             }
-            Ok(_) | Err(Error::Volume(VolumeError::VolumeUnknown(_))) => {}
+            Ok(_) | Err(Error::Registry(RegistryError::Volume(VolumeError::VolumeUnknown(_)))) => {}
             Err(_) if is_dry_run => {}
             Err(error) => {
                 let message = format!("guest {vmid}: snapshot '{name}' stays in {volume}: {}", chain(&error));
@@ -297,7 +300,7 @@ async fn delete_from_image(
     for _ in (0..count).filter(|_| !is_dry_run) {
         match vm.as_ref().zip(open.first()) {
             Some((vm, disk)) => delete_from_open_image(guests, vm, disk, name).await?,
-            None => native::snapshot_volume(guests, volume, SnapshotAction::Delete, name).await?,
+            None => guests.storages.snapshot_volume(volume, SnapshotAction::Delete, name).await?,
         }
     }
     Ok(true)
@@ -431,7 +434,7 @@ pub(super) async fn revert(
                     )
                     .await?;
             }
-            None => native::snapshot_volume(guests, &disk.volume, SnapshotAction::RollBack, name).await?,
+            None => guests.storages.snapshot_volume(&disk.volume, SnapshotAction::RollBack, name).await?,
         }
     }
     Ok(())

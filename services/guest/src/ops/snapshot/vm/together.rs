@@ -3,17 +3,14 @@
 use std::fs::File;
 
 use guestd_qemu::{agent, vm::Vm};
+use guestd_replication::snapshot as replicated;
 use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, VolumeId, references::Disk, volume::Access};
 use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
-use serde_json::Value;
 
 use super::{block_nodes, memory, run_job, snapshot_qcow2_disks};
-use crate::{
-    error::Error, ops::snapshot::native::snapshot_volume, registry::Guests,
-    replication::sync::ops::snapshot as replicated,
-};
+use crate::{error::Error, guests::Guests};
 
 /// Snapshots these volumes, and the qcow2 disks `live` of a running VM, at one instant. The VM is paused meanwhile, which
 /// also flushes QEMU's caches. Its memory is saved if `snapshot` has a `vmstate`.
@@ -40,9 +37,9 @@ pub(super) async fn snapshot_together(
             storage.io_as(sync).await?;
         }
         for volume in volumes {
-            snapshot_volume(guests, volume, SnapshotAction::Create, name).await?;
+            guests.storages.snapshot_volume(volume, SnapshotAction::Create, name).await?;
         }
-        replicated::create(guests, vmid, vm, name, volumes).await
+        Ok::<_, Error>(replicated::create(&guests.replication, vmid, vm, name, volumes).await?)
     };
     let Some(vm) = vm else { return create.await };
     if snapshot.get("vmstate").is_some() {
@@ -51,7 +48,7 @@ pub(super) async fn snapshot_together(
             if let Some(volume) = memory::volume_of(snapshot) {
                 nodes.insert(0, memory::create(guests, vm, &volume, snapshot).await?);
             }
-            while_paused(vm, async {
+            vm.while_paused(async {
                 create.await?;
                 run_job(vm, "snapshot-save", name, &nodes).await
             })
@@ -61,7 +58,7 @@ pub(super) async fn snapshot_together(
         return saved.and(memory::detach(vm).await);
     }
     let message = agent::freeze(vm).await;
-    let taken = while_paused(vm, async {
+    let taken = vm.while_paused(async {
         create.await?;
         snapshot_qcow2_disks(vm, name, live).await
     });
@@ -71,26 +68,4 @@ pub(super) async fn snapshot_together(
         guests.cluster_log(Priority::Info, format!("guest {}: snapshot '{name}': {message}", vm.vmid)).await;
     }
     taken
-}
-
-/// Runs `work` while the VM is paused. The caller holds the guest lock.
-pub(crate) async fn while_paused<T>(
-    vm: &Vm,
-    work: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
-    vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
-    // Replication ends a pause of its own at any time, unless the VM is also paused from here.
-    if vm.status() != "running" && !vm.replication.should_run() {
-        return work.await;
-    }
-    // Persisted first, so that a restarted guestd resumes the VM.
-    vm.set_paused_by_daemon(true)?;
-    let done = match vm.execute("stop", Value::Null).await {
-        Ok(_) => work.await,
-        Err(error) => Err(error.into()),
-    };
-    vm.execute("cont", Value::Null).await?;
-    vm.set_paused_by_daemon(false)?;
-    vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
-    done
 }
