@@ -11,11 +11,11 @@ const CODE_NAMES: &str = "services/lib/daemon/src/status.rs";
 
 /// Parts of the paths of the sources that create findings.
 const FINDING_SOURCES: [&str; 8] = [
-    "/diagnostics/",
+    "/cluster/health/",
     "/src/findings",
     "/jobs/findings",
     "/acme/report",
-    "/certificates/report",
+    "/certificates/src/report",
     "/floating/report",
     "/notify/src/queue",
     "/disks/monitor",

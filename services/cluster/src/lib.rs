@@ -246,7 +246,7 @@ impl ProcedureServices {
             network: Network::new(daemon, node.access.clone(), runner.clone()),
             nodes: nodes::Nodes::new(node.clone(), runner.clone()),
             power: power::Power::new(daemon, node.clone(), runner.clone()),
-            qdevice: qdevice::Qdevice::new(&node.root, runner.clone()),
+            qdevice: qdevice::Qdevice::new(node.daemons.clone(), runner.clone()),
             ssh_keys: ssh_keys::SshKeys::new(&node.root, node.name.as_str(), runner.clone()),
             restore: restore::Service::new(
                 node.store.clone(),

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use clusterd_base::retry;
 use quorate_daemon::caller;
 use quorate_formats::{
     acme::OrderConfig,
@@ -14,7 +15,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::{
     LocalNode,
-    error::{Error, Result, retry_conflicts},
+    error::{Error, Result},
     files::digest,
     procedure::Store,
 };
@@ -74,7 +75,7 @@ impl NodeOptionsService for Service {
             );
         }
         let store = Store::new(&self.0.root).as_user(&caller::of(&request));
-        retry_conflicts(|| self.edit(&store, request.get_ref())).await?;
+        retry::on_conflict(|| self.edit(&store, request.get_ref())).await?;
         Ok(Response::new(api::SetNodeOptionsResponse {}))
     }
 }

@@ -85,13 +85,17 @@ impl NodeAccess {
             .await
     }
 
+    /// The channel to a daemon of any node: its socket on this node, or the gateway of another one.
+    ///
+    /// # Errors
+    /// As for [`Self::peer`].
+    pub async fn channel_to(&self, name: &str, daemon: &str) -> Result<DaemonChannel> {
+        if name == self.name.as_str() { Ok(self.daemons.channel(daemon)) } else { self.peer(name).await }
+    }
+
     /// The guests of a member or of this node; `None` if its guestd does not respond in time.
     pub async fn guests_of(&self, name: &str, timeout: Duration) -> Option<Vec<GuestStatus>> {
-        let channel = if name == self.name.as_str() {
-            self.daemons.channel("guestd")
-        } else {
-            self.peer(name).await.ok()?
-        };
+        let channel = self.channel_to(name, "guestd").await.ok()?;
         let request = deadline(ListRequest {}, timeout);
         Some(GuestServiceClient::new(channel).list(request).await.ok()?.into_inner().guests)
     }

@@ -34,7 +34,7 @@ impl Caller {
     }
 
     fn parse(name: String, is_session: bool) -> Self {
-        // Tested first, so that no user name can pass for a node or a token.
+        // A session is recognized first, so that no user name can pass for a node or a token.
         if is_session {
             return Self::User(name);
         }

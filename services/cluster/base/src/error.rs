@@ -14,8 +14,6 @@ use tonic_types::{ErrorDetails, FieldViolation, StatusExt as _};
 
 use crate::checks::{self, NOTHING_CHANGED, Violation};
 
-const CONFLICT_RETRIES: usize = 16;
-
 /// Result of an operation of clusterd.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -330,20 +328,6 @@ impl From<quorate_state::FileError> for Error {
         match error {
             quorate_state::FileError::Newer(newer) => newer.into(),
             quorate_state::FileError::Unreadable { .. } => Self::internal(error.to_string()),
-        }
-    }
-}
-
-/// Repeats a read, change and write while other writers get in between, up to a bound.
-///
-/// # Errors
-/// The error of the last attempt.
-pub async fn retry_conflicts<T, F: Future<Output = Result<T>>>(mut attempt: impl FnMut() -> F) -> Result<T> {
-    let mut retries = 0..CONFLICT_RETRIES;
-    loop {
-        match attempt().await {
-            Err(error) if error.is_conflict() && retries.next().is_some() => {}
-            result => return result,
         }
     }
 }

@@ -7,14 +7,16 @@
 //! | `caller.rs` | the authenticated caller |
 //! | `error.rs`, `checks.rs` | a failure with its gRPC code and reason; preconditions that are reported together |
 //! | `procedure/` | the journaled runner of procedures, and `ProcedureService` |
-//! | `copies.rs` | the check that the copies of corosync.conf agree |
+//! | `conf.rs`, `copies.rs` | the parsed corosync.conf; the check that its copies agree |
 //! | `files.rs`, `read_cache.rs` | this node's files; the files that the periodic examination need not read again |
+//! | `retry.rs` | the loops that repeat a failed step |
 //! | `detached.rs` | a process that outlives the daemon |
 
 mod access;
 pub mod addresses;
 pub mod caller;
 pub mod checks;
+pub mod conf;
 pub mod copies;
 pub mod daemons;
 pub mod detached;
@@ -22,10 +24,21 @@ pub mod error;
 pub mod files;
 pub mod procedure;
 pub mod read_cache;
+pub mod retry;
 
 pub use self::access::{NodeAccess, floating_address};
+
+use self::error::{Error, Result};
 
 /// The daemon's name, as in its socket and its state directory.
 pub const NAME: &str = "clusterd";
 /// The path of corosync.conf in the config store.
 pub const COROSYNC_CONF: &str = "corosync.conf";
+
+/// Starts `work` on a thread that may block. The result is an INTERNAL error if it panics.
+pub fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T>> {
+    let task = tokio::task::spawn_blocking(work);
+    async { task.await.map_err(|error| Error::internal(error.to_string())) }
+}

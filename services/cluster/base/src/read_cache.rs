@@ -17,6 +17,8 @@ use quorate_client::{ConfigStore, Error, Event, File, is_writable};
 use quorate_proto::config::v1::{Entry, GetStatusResponse};
 use tokio::sync::{OnceCell, watch};
 
+use crate::daemons::Daemons;
+
 /// Maximum paths per watch; configd limits their number.
 const WATCH_PATHS_MAX: usize = 64;
 /// The delay before new paths are watched, in which an examination requests the rest of them.
@@ -151,6 +153,17 @@ pub async fn nodes(store: &ConfigStore) -> Result<Vec<Entry>, Error> {
 #[must_use]
 pub fn status() -> Option<GetStatusResponse> {
     current().map(|scope| scope.status.clone())
+}
+
+/// The replica's status: that of the scope, or else a new one.
+///
+/// # Errors
+/// UNAVAILABLE if configd is down.
+pub async fn current_status(daemons: &Daemons) -> crate::error::Result<GetStatusResponse> {
+    match status() {
+        Some(status) => Ok(status),
+        None => daemons.store_status().await,
+    }
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use clusterd_base::{
     read_cache,
 };
 use quorate_client::Transaction;
+use quorate_formats::paths::CERTIFICATE_RENEWAL;
 use quorate_pki::{
     ca::{self, CertificateFacts},
     custom::{Custom, CustomError, Slot, parse_chain, parse_key},
@@ -21,8 +22,6 @@ use super::describe::describe;
 
 /// Largest chain, and largest key, in bytes.
 const SIZE_MAX: usize = 64 << 10;
-/// The config store does not count a transaction that writes this file as a user's change. Its content is never read.
-const RENEWAL_MARKER: &str = "priv/quorate/certificate-renewal";
 
 /// The origin of a certificate.
 #[derive(Debug, Clone)]
@@ -90,7 +89,8 @@ pub(crate) async fn install(
         Author::User(user) => user.as_str(),
         Author::Renewal => {
             node.store.ensure_dir("priv/quorate").await.context(&what)?;
-            with.put(RENEWAL_MARKER, described.fingerprint.clone(), None);
+            // The config store does not count a transaction that writes this file as a user's change.
+            with.put(CERTIFICATE_RENEWAL, described.fingerprint.clone(), None);
             "root@pam"
         }
     };

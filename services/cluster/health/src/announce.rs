@@ -35,7 +35,7 @@ const FAULTS: [Reason; 5] = [
     Reason::CertificateExpires,
     Reason::TreeDiffers,
 ];
-/// The nodes that each node always queries.
+/// The number of following nodes that each node always queries.
 const WATCHED: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -65,7 +65,8 @@ impl Announcement {
     }
 }
 
-/// For the nodes of the ring that `own` does not watch, a value that stays the same while their last response holds.
+/// Returns a stamp for each node of the ring that `own` does not watch. A node's last response is valid while its stamp stays the
+/// same.
 pub(super) fn stamps<'a>(ring: &[&'a str], own: &str, counters: &Counters) -> BTreeMap<&'a str, u64> {
     // A node that has not announced anything watches nobody, so all nodes must take part.
     let faults: Option<Vec<_>> = ring.iter().map(|name| counters.of_key(name, PEERS)).collect();

@@ -88,9 +88,9 @@ struct Kept<T> {
     value: T,
     inputs: u64,
     time: Instant,
-    /// Changed inputs are ignored for this long, less [`BURST`].
+    /// A change of the inputs causes no new run until this time, less [`BURST`], has passed.
     cooldown: Duration,
-    /// Replaces the lifetime if the value is bad.
+    /// The shorter lifetime of a bad value.
     recheck: Option<Duration>,
 }
 
@@ -106,7 +106,7 @@ impl<T: Clone> Memo<T> {
         Self { lifetime, is_bad, cooldown_factor: 0, last: Mutex::new(None) }
     }
 
-    /// For a scan whose inputs may change constantly.
+    /// Limits the share of time that the check takes. This is for a scan whose inputs may change constantly.
     pub(super) fn rate_limited(self) -> Self {
         Self { cooldown_factor: COOLDOWN_FACTOR, ..self }
     }

@@ -188,7 +188,8 @@ fn endpoint_of(member: &Node, is_absent: bool) -> u64 {
     digest_of((member.id.get(), member.addresses.values().collect::<Vec<_>>(), is_absent))
 }
 
-/// A node that was slow the last time gets longer, since a handshake would add to its load.
+/// How long to wait for a response on an existing connection. A node that was slow the last time gets longer, because a new
+/// handshake would add to its load.
 fn reuse_limit(latency: Duration) -> Duration {
     (latency * 3).clamp(ABSENT_LIMIT, REUSE_LIMIT)
 }

@@ -17,8 +17,6 @@ use super::check::LOCAL;
 
 /// The check of a node's conflict copies.
 pub(super) const CONFLICTS: &str = "configd/conflicts";
-/// The directory in which configd marks the restored and dismissed copies.
-pub(super) const RESOLVED: &str = "priv/quorate/conflicts";
 
 /// The unresolved conflict copies of this node.
 pub(super) async fn findings(node: &NodeAccess) -> Result<Vec<Finding>> {

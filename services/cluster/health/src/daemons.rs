@@ -110,14 +110,15 @@ async fn why_not(node: &NodeAccess, daemon: &str) -> String {
     if said.is_empty() { "it reports NOT_SERVING".to_owned() } else { said }
 }
 
-/// Any response counts: guestd, for example, reports NOT_SERVING until it has started the `onboot` guests.
+/// Tests whether a daemon responds. Any response counts, because guestd, for example, reports NOT_SERVING until it has started
+/// the `onboot` guests.
 async fn probe(node: &NodeAccess, daemon: &str, service: &str) -> DaemonState {
     let request = deadline(HealthCheckRequest { service: service.to_owned() }, PROBE);
     let response = HealthClient::new(node.daemons.channel(daemon)).check(request).await;
     state(daemon, response.map(drop).map_err(|status| unreachable(node, daemon, &status.into())))
 }
 
-/// Source: systemctl(1), `mask`.
+/// Whether the daemon's unit is masked. Source: systemctl(1), `mask`.
 fn is_masked(root: &Root, daemon: &str) -> bool {
     ["etc", "run"].iter().any(|base| {
         let unit = root.as_path().join(format!("{base}/systemd/system/quorate-{daemon}.service"));

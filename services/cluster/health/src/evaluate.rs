@@ -44,6 +44,13 @@ pub(super) struct NodeReport {
     pub(super) answer: Result<NodeResponse, NodeFailure>,
 }
 
+impl NodeReport {
+    /// Its facts, if it has responded.
+    pub(super) fn facts(&self) -> Option<&NodeFacts> {
+        Some(&self.answer.as_ref().ok()?.facts)
+    }
+}
+
 /// Why a node was not examined.
 #[derive(Debug, Clone)]
 pub(super) enum NodeFailure {
@@ -76,33 +83,32 @@ pub(super) struct Clock {
 /// The findings of each node, followed by the differences between nodes.
 pub(super) fn evaluate(reports: &[NodeReport]) -> Vec<Finding> {
     let mut found = Vec::new();
-    let heard: Vec<&NodeFacts> =
-        reports.iter().filter_map(|node| Some(&node.answer.as_ref().ok()?.facts)).collect();
+    let heard: Vec<&NodeFacts> = reports.iter().filter_map(NodeReport::facts).collect();
     let lost = lost_nodes(reports, &heard);
     for node in reports {
         match &node.answer {
             Ok(answer) => of_node(node, answer, &lost, &mut found),
-            Err(NodeFailure::Unreachable(why)) if node.id.is_some_and(|id| lost.contains(&id)) => {
-                found.push(finding(
-                    Reason::NodeUnreachable,
-                    &node.name,
-                    format!("it is not in the ring, and its gateway did not respond: {why}"),
-                    "check that the node is running and that its network works; 'pvecm doctor' on it names its own faults",
-                ));
+            Err(NodeFailure::Unreachable(why)) => {
+                let (ring, check) = match node.id.is_some_and(|id| lost.contains(&id)) {
+                    true => ("it is not in the ring, and ", "its network works"),
+                    false => ("", "TCP 8006 is open between the nodes"),
+                };
+                let reason = format!("{ring}its gateway did not respond: {why}");
+                let remedy = format!(
+                    "check that the node is running and that {check}; 'pvecm doctor' on it names its own faults"
+                );
+                found.push(finding(Reason::NodeUnreachable, &node.name, reason, &remedy));
             }
-            Err(NodeFailure::Unreachable(why)) => found.push(finding(
-                Reason::NodeUnreachable,
-                &node.name,
-                format!("its gateway did not respond: {why}"),
-                "check that the node is running and that TCP 8006 is open between the nodes; 'pvecm doctor' on it names its own faults",
-            )),
             Err(NodeFailure::Validity(fault)) => {
                 let (reason, remedy) = match fault {
                     ValidityFault::OwnExpired | ValidityFault::PeerExpired => (
                         Reason::CertificateExpires,
                         "if the clocks are right, run 'pvecm updatecerts' on the node whose certificate has expired",
                     ),
-                    _ => (Reason::ClockSkew, "set the clock that is wrong, and run a time service (chrony) on all nodes"),
+                    _ => (
+                        Reason::ClockSkew,
+                        "set the clock that is wrong, and run a time service (chrony) on all nodes",
+                    ),
                 };
                 found.push(finding(reason, &node.name, format!("it was not examined: {fault}"), remedy));
             }
@@ -113,9 +119,8 @@ pub(super) fn evaluate(reports: &[NodeReport]) -> Vec<Finding> {
         }
     }
     found.extend(under(COMPARISON, between(&heard)));
-    let firewalls = reports
-        .iter()
-        .filter_map(|node| Some((node.name.as_str(), node.answer.as_ref().ok()?.facts.firewall.as_ref()?)));
+    let firewalls =
+        reports.iter().filter_map(|node| Some((node.name.as_str(), node.facts()?.firewall.as_ref()?)));
     found.extend(policies::of_firewalls(&firewalls.collect::<Vec<_>>()));
     found
 }
@@ -141,7 +146,7 @@ pub(super) fn skipped(reports: &[NodeReport]) -> Vec<String> {
         paths.extend(reports.iter().map(|node| format!("nodes/{}/{LINKS}/{id}/", node.name)));
     }
     for node in reports {
-        let facts = node.answer.as_ref().ok().map(|answer| &answer.facts);
+        let facts = node.facts();
         if facts.is_none_or(|facts| facts.firewall.is_none()) {
             paths.push("settings/firewall/".to_owned());
         }
@@ -172,6 +177,14 @@ pub fn finding(id: Reason, node: &str, reason: String, remedy: &str) -> Finding 
 pub fn of_error(id: Reason, error: &Error) -> Finding {
     let (cause, remedy) = error.message().rsplit_once("; ").unwrap_or((error.message(), ""));
     finding(id, "", cause.to_owned(), remedy)
+}
+
+/// Joins the first `max` items for a finding's text, and counts the others.
+#[must_use]
+pub fn some_of(items: impl ExactSizeIterator<Item = impl ToString>, max: usize) -> String {
+    let more = items.len().saturating_sub(max);
+    let named = items.take(max).map(|item| item.to_string());
+    Vec::from_iter(named.chain((more > 0).then(|| format!("and {more} more")))).join(", ")
 }
 
 /// An object for one of several faults that only their text distinguishes. A mute then cannot pass to another fault.
@@ -266,7 +279,8 @@ fn of_node(node: &NodeReport, answer: &NodeResponse, lost: &[u32], found: &mut V
     found.extend(connected.filter_map(|link| of_latency(&node.name, link)));
 }
 
-/// Until a link has a recent minimum, its average counts, which includes the scheduling delays of a busy host.
+/// The finding of a slow link, judged by its recent minimum. Until it has one, its average counts, although that includes the
+/// scheduling delays of a busy host.
 fn of_latency(node: &str, link: &LinkFacts) -> Option<Finding> {
     let latency = Duration::try_from(link.latency_recent_min.or(link.latency)?).ok()?;
     if latency < LATENCY_NOTE {
@@ -369,11 +383,9 @@ fn between(nodes: &[&NodeFacts]) -> Vec<Finding> {
         let reason = listed("local corosync.conf, by the first digits of SHA-256:", &confs);
         found.push(finding(Reason::ConfDiffersBetweenNodes, "", reason, way_out));
     }
-    let mut trees: BTreeMap<u64, Vec<(&str, &str)>> = BTreeMap::new();
-    for node in nodes.iter().filter(|node| node.tree_synchronised) {
-        trees.entry(node.tree_version).or_default().push((&node.tree_checksum, &node.name));
-    }
-    for (version, sums) in trees {
+    let trees = nodes.iter().filter(|node| node.tree_synchronised);
+    for (version, sums) in groups(trees.map(|node| (node.tree_version, (&*node.tree_checksum, &*node.name))))
+    {
         let sums = groups(sums.into_iter());
         if sums.len() > 1 {
             let reason = listed(&format!("checksums of the config store at version {version}"), &sums);
@@ -385,9 +397,9 @@ fn between(nodes: &[&NodeFacts]) -> Vec<Finding> {
     found
 }
 
-/// Groups node names by value.
-fn groups<'a>(of: impl Iterator<Item = (&'a str, &'a str)>) -> BTreeMap<&'a str, Vec<&'a str>> {
-    let mut groups: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+/// Collects the values of each key.
+pub(super) fn groups<K: Ord, V>(of: impl Iterator<Item = (K, V)>) -> BTreeMap<K, Vec<V>> {
+    let mut groups: BTreeMap<K, Vec<V>> = BTreeMap::new();
     of.for_each(|(value, name)| groups.entry(value).or_default().push(name));
     groups
 }

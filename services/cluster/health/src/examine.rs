@@ -23,7 +23,7 @@ use super::{
     storages,
 };
 
-/// Without the counters and the status of the config store, an examination reads everything.
+/// The limit for reading the counters and the status of the config store. Without them, an examination reads every file.
 const COUNTERS_LIMIT: Duration = Duration::from_secs(1);
 
 /// Runs the checks, and caches their expensive results.
@@ -57,7 +57,7 @@ impl Examiner {
         }
     }
 
-    /// `proposed`, unless empty, is validated in place of the cluster's corosync.conf.
+    /// Runs all checks. Unless `proposed` is empty, it is validated in place of the cluster's corosync.conf.
     pub(super) async fn examine(&self, depth: Depth, proposed: &str) -> Examination {
         let store = &self.node.store;
         let (counters, status) = match depth {

@@ -20,9 +20,10 @@ use quorate_daemon::{
     client::deadline,
     findings::{Finding, checked},
 };
+use quorate_formats::paths::RESOLVED_CONFLICTS;
 use quorate_pki::{ca::CertificateFacts, identity};
 use quorate_proto::{
-    config::v1::{GetStatusResponse, get_status_response::State},
+    config::v1::get_status_response::State,
     gateway::v1::{LinkFacts, NodeFacts},
     guest::v1::RescanVolumesResponse,
     membership::v1::{CheckConfigurationRequest, ListLinksRequest},
@@ -135,7 +136,7 @@ impl Collector {
             Ok(tokio::time::timeout(LOCAL, test).await.unwrap_or(Some(LOCAL)))
         };
         let sync_time = async {
-            let store = store_status(node).await.unwrap_or_default();
+            let store = read_cache::current_status(&node.daemons).await.unwrap_or_default();
             let is_responsive = disk::is_responsive(&state_dir, self.disk_test.clone()).await;
             self.sync_time
                 .get(depth, digest_of((disk::symptoms(&state_dir, &store), is_responsive)), timed_sync)
@@ -209,7 +210,7 @@ impl Collector {
         let mut found = Found { node: node.name.as_str(), list: Vec::new() };
         let (votes, tree, conf) = tokio::join!(
             node.daemons.quorum_status(),
-            store_status(node),
+            read_cache::current_status(&node.daemons),
             read_cache::get(&node.store, COROSYNC_CONF)
         );
         let votes = found.fact("quorumd", votes).unwrap_or_default();
@@ -230,7 +231,7 @@ impl Collector {
             if tree.conflict_copies == 0 {
                 return Ok(Vec::new());
             }
-            let resolved = node.store.list(conflicts::RESOLVED).await?;
+            let resolved = node.store.list(RESOLVED_CONFLICTS).await?;
             let versions: Vec<u64> = resolved.iter().map(|entry| entry.version).collect();
             let check = conflicts::findings(node);
             self.conflicts.get(depth, digest_of((tree.conflict_copies, tree.epoch, versions)), check).await
@@ -256,13 +257,6 @@ impl Collector {
             findings: found.list,
             ..NodeFacts::default()
         }
-    }
-}
-
-async fn store_status(node: &NodeAccess) -> Result<GetStatusResponse> {
-    match read_cache::status() {
-        Some(status) => Ok(status),
-        None => node.daemons.store_status().await,
     }
 }
 

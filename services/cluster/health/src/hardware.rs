@@ -22,7 +22,7 @@ use quorate_proto::{
 use quorate_types::{Reason, Vmid};
 
 use super::{
-    evaluate::{NodeReport, from_check},
+    evaluate::{NodeReport, from_check, some_of},
     facts::KVM,
 };
 
@@ -30,7 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// The most VMs that a warning about KVM names.
 const NAMED_MAX: usize = 10;
 
-/// Changes with [`has_kvm`], which reads all of `/proc/cpuinfo`. clusterd's private `/dev` never has the device.
+/// A cheap sign that the result of [`has_kvm`], which reads all of `/proc/cpuinfo`, may have changed. It uses sysfs, because
+/// clusterd's private `/dev` never has the device.
 pub(super) fn is_kvm_loaded() -> bool {
     Path::new("/sys/class/misc/kvm").exists()
 }
@@ -74,7 +75,7 @@ impl Needs {
     }
 
     pub(super) fn warnings(&self, reports: &[NodeReport]) -> Vec<Finding> {
-        let nodes = reports.iter().filter_map(|report| Some(&report.answer.as_ref().ok()?.facts));
+        let nodes = reports.iter().filter_map(NodeReport::facts);
         let emulated = nodes
             .filter(|node| node.kvm == Some(false))
             .filter_map(|node| self.kvm.get_key_value(&node.name));
@@ -90,9 +91,7 @@ impl Needs {
 }
 
 fn warning(id: Reason, advice: Advice, node: &str, vms: &BTreeSet<Vmid>) -> Finding {
-    // KVM is repaired once for all VMs, but an EFI disk for each.
+    // One repair gives KVM to all VMs, so naming a few is enough. Each EFI disk needs its own, so all of those are named.
     let limit = if id == Reason::KvmMissing { NAMED_MAX } else { vms.len() };
-    let mut vmids: Vec<String> = vms.iter().take(limit).map(ToString::to_string).collect();
-    vmids.extend((vms.len() > limit).then(|| format!("and {} more", vms.len() - limit)));
-    findings::warning(id, node, "", format!("VM {}: {advice}", vmids.join(", ")), advice.remedy)
+    findings::warning(id, node, "", format!("VM {}: {advice}", some_of(vms.iter(), limit)), advice.remedy)
 }

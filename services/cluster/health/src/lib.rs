@@ -50,7 +50,7 @@ mod storages;
 
 pub use self::{
     daemons::core_daemons,
-    evaluate::{finding, of_error},
+    evaluate::{finding, of_error, some_of},
     facts::conf_problem,
     merge::key,
     monitor::{Monitor, Snapshot},

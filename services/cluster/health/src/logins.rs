@@ -11,7 +11,7 @@ use quorate_formats::{
 use quorate_proto::gateway::v1::{Finding, ListUsersRequest, access_service_client::AccessServiceClient};
 use quorate_types::Reason;
 
-use super::evaluate::finding;
+use super::evaluate::{finding, some_of};
 
 /// Most users or lines that one finding names.
 const NAMED_MAX: usize = 10;
@@ -72,11 +72,9 @@ async fn of_users(node: &NodeAccess) -> Result<Vec<Finding>> {
     Ok(findings.into_iter().flatten().chain(not_checked).collect())
 }
 
-fn listing(id: Reason, what: &str, mut items: Vec<String>, remedy: &str) -> Option<Finding> {
-    let more = items.len().saturating_sub(NAMED_MAX);
-    items.truncate(NAMED_MAX);
-    items.extend((more > 0).then(|| format!("and {more} more")));
-    (!items.is_empty()).then(|| finding(id, "", format!("{what}: {}", items.join(", ")), remedy))
+fn listing(id: Reason, what: &str, items: Vec<String>, remedy: &str) -> Option<Finding> {
+    (!items.is_empty())
+        .then(|| finding(id, "", format!("{what}: {}", some_of(items.into_iter(), NAMED_MAX)), remedy))
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ pub fn key(finding: &Finding) -> (String, String, String) {
 
 /// The results of one examination.
 pub(super) struct Results {
-    /// Each with its own key; the most severe first.
+    /// The findings, the most severe first. No two have the same key.
     findings: Vec<Finding>,
     /// Paths of the checks that did not run, or not completely.
     skipped: Vec<String>,

@@ -26,7 +26,8 @@ use super::{
     mutes, saved,
 };
 
-/// Between examinations, and before the first, while the other daemons start. A fault takes two to reach the other nodes.
+/// The time between examinations. The first waits as long, while the other daemons start. A fault reaches the other nodes within
+/// two intervals.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The health of the cluster as this node sees it. A finding has cleared when it is in neither list.
@@ -157,7 +158,8 @@ impl Monitor {
         }
     }
 
-    /// The result for a `proposed` corosync.conf is not published. It ignores mutes, since a link change relies on it.
+    /// Runs an examination and publishes its result. The result for a `proposed` corosync.conf is not published, and it ignores
+    /// mutes, because a link change relies on it.
     pub(super) async fn examine(&self, depth: Depth, proposed: &str) -> (Vec<NodeFacts>, Arc<Snapshot>) {
         let (started, own) = (Instant::now(), self.node.name.as_str());
         let examination: BoxFuture<'_, _> = Box::pin(self.examiner.examine(depth, proposed));

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use clusterd_base::error::{Error, Result, retry_conflicts};
+use clusterd_base::{
+    error::{Error, Result},
+    retry,
+};
 use quorate_client::ConfigStore;
 use quorate_daemon::clock;
 use quorate_proto::gateway::v1::{Finding, Mute, MuteFindingRequest, UnmuteFindingRequest};
@@ -15,7 +18,7 @@ use super::merge::at;
 
 const PATH: &str = "mutes.json";
 const MUTES_MAX: usize = 200;
-/// Of a reason and of an object, in bytes.
+/// The longest reason and the longest object, in bytes.
 const TEXT_MAX: usize = 255;
 const DAYS_MAX: u64 = 366;
 
@@ -135,7 +138,7 @@ pub(super) async fn remove(store: &ConfigStore, request: &UnmuteFindingRequest) 
 }
 
 async fn change(store: &ConfigStore, edit: impl Fn(&mut Vec<Mute>) -> Result<()>) -> Result<Vec<Mute>> {
-    retry_conflicts(|| async {
+    retry::on_conflict(|| async {
         let (mut mutes, version) = match store.get_linearizable(PATH).await? {
             Some(file) => (parse(&file.content)?, file.version),
             None => (Vec::new(), 0),

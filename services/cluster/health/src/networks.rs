@@ -22,7 +22,7 @@ use quorate_types::{Reason, Vmid};
 
 use super::{
     check::under,
-    evaluate::{COMPARISON, NodeReport},
+    evaluate::{COMPARISON, NodeReport, groups},
 };
 
 const SYSFS: &str = "/sys/class/net";
@@ -112,10 +112,9 @@ impl Uses {
     }
 
     pub(super) fn warnings(&self, reports: &[NodeReport]) -> Vec<Finding> {
-        let nodes =
-            reports.iter().filter_map(|it| Some((&*it.name, &*it.answer.as_ref().ok()?.facts.interfaces)));
+        let nodes = reports.iter().filter_map(|it| Some((&*it.name, &*it.facts()?.interfaces)));
         let nodes: Vec<_> = nodes.filter(|(_, interfaces)| !interfaces.is_empty()).collect();
-        let own = reports.iter().filter_map(|it| Some(&it.answer.as_ref().ok()?.facts.address));
+        let own = reports.iter().filter_map(|it| Some(&it.facts()?.address));
         let addresses = reports.iter().flat_map(|it| &it.addresses).chain(own);
         under(COMPARISON, self.compare(&nodes, &addresses.filter_map(|it| it.parse().ok()).collect()))
     }
@@ -143,10 +142,7 @@ fn peers<'a>(nodes: &Nodes<'a>, selects: impl Fn(&InterfaceFacts) -> bool) -> Pe
 
 /// Each known value with its nodes, unless all are equal.
 fn difference(peers: &Peers<'_>, value: impl Fn(&InterfaceFacts) -> Option<String>) -> Option<String> {
-    let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for (node, value) in peers.iter().filter_map(|(node, it)| Some((*node, value(it)?))) {
-        groups.entry(value).or_default().push(node);
-    }
+    let groups = groups(peers.iter().filter_map(|(node, it)| Some((value(it)?, *node))));
     let each: Vec<_> =
         groups.iter().map(|(value, nodes)| format!("{value} on {}", nodes.join(", "))).collect();
     (each.len() > 1).then(|| each.join("; "))

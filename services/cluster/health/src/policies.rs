@@ -15,14 +15,14 @@ use quorate_proto::{
 use quorate_types::Reason;
 
 use super::{
-    evaluate::{finding, from_check, part_of},
+    evaluate::{finding, from_check, groups, part_of},
     facts::FIREWALL,
 };
 
 /// Timeout of a status call.
 const LIMIT: Duration = Duration::from_secs(8);
 
-/// The status of the firewall behind a channel: to filterd, or to another node's gateway.
+/// The status of this node's firewall.
 pub(super) async fn firewall_status(channel: DaemonChannel) -> Result<firewall::GetStatusResponse> {
     let request = deadline(firewall::GetStatusRequest { cached: true }, LIMIT);
     Ok(FirewallServiceClient::new(channel).get_status(request).await?.into_inner())
@@ -46,12 +46,8 @@ pub(super) fn of_ha(status: ha::GetStatusResponse) -> Vec<Finding> {
 
 /// One warning for each node with HA guests that are exempt because it has no watchdog.
 pub(super) fn of_watchdogs(status: &ha::GetStatusResponse) -> Vec<Finding> {
-    let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for service in &status.services {
-        if service.needs_watchdog {
-            nodes.entry(&service.node).or_default().push(&service.sid);
-        }
-    }
+    let exempt = status.services.iter().filter(|service| service.needs_watchdog);
+    let nodes = groups(exempt.map(|service| (service.node.as_str(), service.sid.as_str())));
     let risk = "not recovered automatically, because late writes could damage a volume after a failover (see 'ha-manager status')";
     let remedy = "see the log of quorate-had for why softdog is not armed, or set 'watchdog' in /etc/quorate/node.toml and restart quorate-had; or use a storage with locks";
     nodes

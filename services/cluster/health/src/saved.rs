@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::merge::at;
 
-/// In clusterd's state directory.
+/// The name of the file in clusterd's state directory.
 pub(super) const FILE: &str = "findings.json";
 
 #[derive(Serialize, Deserialize)]
@@ -49,7 +49,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<Finding>> {
     Ok(saved.map_err(|error| Error::internal(error.to_string()))?.findings.into_iter().map(finding).collect())
 }
 
-/// Leaves a file of a newer release unchanged.
+/// Writes the list, unless the file is from a newer release.
 pub(super) fn write(path: &Path, findings: Vec<Finding>) -> Result<()> {
     Format::V1.check_file(path)?;
     let entry = |Finding { id, node, object, severity, since, check, reason, way_out, .. }| Entry {

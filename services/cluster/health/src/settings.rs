@@ -6,11 +6,7 @@ use std::{
     time::Duration,
 };
 
-use clusterd_base::{
-    COROSYNC_CONF,
-    error::{Error, Result},
-    read_cache,
-};
+use clusterd_base::{COROSYNC_CONF, error::Result, read_cache};
 use corosync_conf::ClusterConf;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::{ConfigStore, Counters, File};
@@ -76,7 +72,7 @@ pub(super) struct Scanner(tokio::sync::Mutex<Scan>);
 struct Scan {
     /// Version and checksum of the config store before the last complete scan, unless that used the read cache.
     store: Option<(u64, String)>,
-    /// The counters at that time. With HA, the store changes constantly.
+    /// The counters at that time. They tell which files have changed, because with HA the store's version changes constantly.
     counters: Counters,
     conf: String,
     migration_network: Option<network_core::IpNet>,
@@ -91,7 +87,7 @@ struct Scan {
 struct CheckedFile {
     /// The listed entry of a guest's file.
     entry: Option<Entry>,
-    /// Any other file itself.
+    /// The content of a file that is not a guest's.
     source: Option<Box<File>>,
     found: Vec<table::Finding>,
     vm: Option<VmNeeds>,
@@ -131,7 +127,7 @@ impl Scan {
         let (mut hardware, mut uses) = (Needs::default(), networks::Uses::default());
         report.add_conf(conf);
         uses.migration = self.migration_network;
-        // The cluster's files first, so that the limit does not cut them off.
+        // The cluster's files come first, so that the limit does not cut them off.
         for (path, file) in self.shared.iter().chain(&self.guests) {
             if let Some((guest, needs)) = GuestPath::parse(path).zip(file.vm) {
                 hardware.add(guest, needs);
@@ -220,7 +216,7 @@ impl Scan {
 
 impl Report {
     fn add_conf(&mut self, conf: &str) {
-        // Its errors are findings of the nodes.
+        // An invalid file is skipped here, because each node reports its errors.
         for text in ClusterConf::parse(conf).map(|conf| conf.warnings).unwrap_or_default() {
             let reason = format!("{COROSYNC_CONF}: {text}");
             self.warnings.push(warning(
@@ -264,7 +260,7 @@ impl Report {
 
     /// Adds the warnings of all firewalls, each once.
     pub(super) fn add_firewalls(&mut self, reports: &[NodeReport]) {
-        let firewalls = reports.iter().filter_map(|node| node.answer.as_ref().ok()?.facts.firewall.as_ref());
+        let firewalls = reports.iter().filter_map(|node| node.facts()?.firewall.as_ref());
         let warnings = firewalls.flat_map(|error| &error.problems).filter(|problem| problem.warning);
         let distinct: BTreeSet<_> =
             warnings.map(|one| (one.file.as_str(), one.line, one.text.as_str())).collect();
@@ -310,8 +306,7 @@ async fn read_guest(store: &ConfigStore, path: String, entry: Entry) -> Result<R
 }
 
 async fn check_all(files: Vec<ReadFile>) -> Result<Vec<(String, Box<CheckedFile>)>> {
-    let checked = tokio::task::spawn_blocking(move || files.into_iter().map(check).collect::<Vec<_>>());
-    checked.await.map_err(|error| Error::internal(error.to_string()))
+    clusterd_base::blocking(move || files.into_iter().map(check).collect()).await
 }
 
 fn check((path, entry, file): ReadFile) -> (String, Box<CheckedFile>) {

@@ -15,7 +15,6 @@ use quorate_daemon::{
 };
 use quorate_formats::{
     paths,
-    settings::STORAGE,
     storage::{Storage, StorageConfig},
 };
 use quorate_proto::{
@@ -34,7 +33,7 @@ use super::{
     facts::VOLUMES,
 };
 
-/// guestd responds within half a second, even with a hung storage.
+/// The limit of a call to guestd, which responds within half a second, even with a hung storage.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const TOO_SLOW: &str = "the scan took more than";
 
@@ -47,7 +46,7 @@ pub(super) async fn offline(node: &NodeAccess) -> Result<Vec<OfflineStorage>> {
     };
     let mut guestd = StorageServiceClient::new(node.daemons.channel("guestd"));
     let listed = guestd.list_storages(deadline(ListStoragesRequest::default(), TIMEOUT)).await?;
-    let is_expected = |entry: &Storage| entry.is_for(node.name.as_str()) && STORAGE.implements(&entry.kind);
+    let is_expected = |entry: &Storage| entry.is_for(node.name.as_str()) && entry.kind().is_supported();
     let storages = listed.into_inner().storages.into_iter();
     let offline = storages.filter(|one| !one.active && config.get(&one.name).is_some_and(is_expected));
     Ok(offline.map(|one| OfflineStorage { name: one.name, problem: one.problem }).collect())
@@ -87,7 +86,7 @@ pub(super) fn needs_recheck(scan: &RescanVolumesResponse) -> bool {
 
 /// At most one warning of each kind per node. A volume on a shared storage is named once.
 pub(super) fn warnings(reports: &[NodeReport]) -> Vec<Finding> {
-    let nodes = reports.iter().filter_map(|report| Some(&report.answer.as_ref().ok()?.facts));
+    let nodes = reports.iter().filter_map(NodeReport::facts);
     let scans: Vec<_> = nodes.filter_map(|node| Some((node, node.volumes.as_ref()?))).collect();
     // A node that destroys a guest deletes the volumes last, which the others cannot know.
     let busy: BTreeSet<u32> = scans.iter().flat_map(|(_, scan)| scan.busy_vmids.iter().copied()).collect();

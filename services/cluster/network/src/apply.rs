@@ -59,7 +59,7 @@ pub(super) struct Progress {
     pub(super) id: String,
     pub(super) awaits_confirmation: bool,
     pub(super) confirmed: CancellationToken,
-    /// Since the boot.
+    /// The time since the boot at which the trial is rolled back.
     deadline: Option<Duration>,
 }
 
@@ -140,7 +140,7 @@ impl Procedure for Apply {
 }
 
 impl Apply {
-    /// An error means that the network was not touched.
+    /// Runs the trial to its outcome. An error means that the network was not touched.
     async fn attempt(&self, network: &Network, context: &Context, trial: &Trial) -> Result<Outcome> {
         let node = &network.node;
         let _no_starts = tokio::select! {
@@ -182,7 +182,7 @@ impl Apply {
         context.step(format!("activating the changes for a trial of up to {} s", WINDOW.as_secs()));
         let decide = async {
             let mut cause = "ifreload did not finish in time".to_owned();
-            // Before the process gives up, so that it reports this cause.
+            // This limit ends before that of the trial's process, so that the process reports this cause.
             let time = deadline.saturating_sub(since_boot() + PROBE_INTERVAL / 2);
             let has_passed = tokio::select! {
                 () = context.cancelled() => false,
@@ -271,7 +271,7 @@ impl Apply {
     async fn recover(&self, network: &Network, trial: &Trial) -> Outcome {
         if trial.exists() {
             trial.decide(&Verdict { failure: Some("clusterd restarted during the trial".to_owned()) });
-            // Covers the time until a killed process is replaced. The rollback does not depend on it.
+            // This announcement holds the starts until a killed process is replaced. The rollback does not depend on it.
             let _no_starts = announce(&network.node.root, Side::Trial, "recovery")
                 .inspect_err(|error| tracing::warn!(%error, "cannot hold the starts of guests"));
             trial.supervise(network.has_systemd).await

@@ -8,7 +8,7 @@ use super::kernel::{Address, Link, Snapshot};
 
 const EDITS_MAX: usize = 64;
 
-/// `delete` is the action for a deletion.
+/// Converts the edits of a request. A deletion becomes the action `delete`.
 pub(super) fn edits(edits: &[api::NetworkEdit], delete: Action) -> Result<Vec<Edit>> {
     if !(1..=EDITS_MAX).contains(&edits.len()) {
         return Err(Error::invalid_field("edits", format!("expected 1 to {EDITS_MAX} edits")));

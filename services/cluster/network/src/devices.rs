@@ -18,13 +18,13 @@ use super::below;
 pub(super) struct Timeout {
     pub(super) client: String,
     pub(super) setting: &'static str,
-    /// Where an administrator changes it.
+    /// The file or setting in which an administrator changes the timeout.
     pub(super) place: String,
-    /// Or why it is unknown.
+    /// The timeout in seconds, or the reason why it is unknown.
     pub(super) seconds: Result<u64, String>,
 }
 
-/// All timeouts that are not `off`. `storages` are those that are defined.
+/// All timeouts of this host that are not `off`. `storages` has every storage that is defined, also the disabled ones.
 pub(super) fn timeouts(root: &Root, storages: &[Storage]) -> Vec<Timeout> {
     let mut found = Vec::new();
     let mut add = |client: &str, setting, place: &str, seconds: Result<Option<u64>, String>| {
@@ -81,7 +81,7 @@ pub(super) fn clients(root: &Root) -> Vec<&'static str> {
         disks.retain(|(name, path)| is_client(name, path));
         Ok(disks)
     };
-    // An NBD device exists without a connection, too.
+    // An NBD device also exists without a connection, so only a connected one counts.
     let is_nbd = |name: &str, path: &Path| name.starts_with("nbd") && read(path, "pid") != Ok(String::new());
     [
         ("iSCSI", entries(root, "/sys/class/iscsi_session")),
@@ -134,7 +134,8 @@ fn nvme_controllers(root: &Root) -> Result<Entries, String> {
     Ok(found)
 }
 
-/// The kernel's clients. Only debugfs has their options, since the `config_info` of an RBD device needs `CAP_SYS_ADMIN`.
+/// Lists the kernel's Ceph clients. Only debugfs has their options, since the `config_info` of an RBD device needs
+/// `CAP_SYS_ADMIN`.
 fn ceph_clients(root: &Root) -> Result<Entries, String> {
     if entries(root, "/sys/module/libceph")?.is_empty() {
         return Ok(Vec::new());
@@ -170,7 +171,7 @@ fn ceph_option(text: &str, key: &str) -> Option<u64> {
 /// The names and paths in a directory.
 type Entries = Vec<(String, PathBuf)>;
 
-/// The directory is missing unless its driver is loaded.
+/// Lists a directory. A missing one is empty, because it exists only while its driver is loaded.
 pub(super) fn entries(root: &Root, directory: &str) -> Result<Entries, String> {
     let named = |entry: fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
     match fs::read_dir(below(root, directory)).and_then(|entries| entries.map(|it| it.map(named)).collect()) {
@@ -179,7 +180,7 @@ pub(super) fn entries(root: &Root, directory: &str) -> Result<Entries, String> {
     }
 }
 
-/// Empty if the file is missing, as when its device has just been removed.
+/// Reads a file. A missing one is empty, because its device may just have been removed.
 fn read(directory: &Path, name: &str) -> Result<String, String> {
     let path = directory.join(name);
     match fs::read(&path) {

@@ -8,17 +8,16 @@ use quorate_daemon::Root;
 use super::{
     below,
     kernel::{Link, Snapshot},
+    needs::DEFAULT_MTU,
     pending::Configs,
     trial::repair::{ports, setting},
 };
 
-/// The MTU of a link without an `mtu`.
-const DEFAULT_MTU: u32 = 1500;
-
 /// The interfaces that a reload changes.
 #[derive(Default)]
 pub(super) struct Effects {
-    /// Without `pending` if only the kernel differs from the file, as after an edit that was never applied, or if only its hooks run.
+    /// The affected interfaces. One has no `pending` change if only the kernel differs from the file, as after an edit that was
+    /// never applied, or if only its hooks run.
     changed: Vec<Interface>,
     /// See [`Snapshot::host_links`].
     host_links: BTreeSet<String>,
@@ -31,7 +30,8 @@ pub(super) struct Effects {
 }
 
 impl Effects {
-    /// `kernel` has the active configuration. `script` is from [`super::scripts::find_local`].
+    /// Finds the effects of the pending file. `kernel` must show the active configuration, and `script` is the result of
+    /// [`super::scripts::find_local`].
     pub(super) fn of(root: &Root, configs: &Configs, kernel: &Snapshot, script: Option<Interface>) -> Self {
         let mut changed = network_core::changes(&configs.active, &configs.pending);
         // A rollback runs the hooks that the change removes.
@@ -44,7 +44,8 @@ impl Effects {
         };
         let drifted: Vec<Interface> = defined.iter().filter(is_drifted).cloned().collect();
         changed.extend(drifted);
-        // A reload runs the hooks of every interface that it starts. One suffices here, since it counts as a change of every link.
+        // A reload runs the hooks of every interface that it starts. One such interface is enough here, because a hook counts as
+        // a change of every link.
         let starts = |it: &Interface| {
             setting(it, "autostart") == "1"
                 || kernel.links.get(&it.name).is_some_and(Link::is_up)
@@ -75,7 +76,7 @@ impl Effects {
         self.changed.iter().find(|it| it.name == name)
     }
 
-    /// The changes that can interrupt a NIC on `bridge`. One without a `tag` can use any VLAN of the bridge's ports.
+    /// The changes that can interrupt a NIC on `bridge`. A NIC without a `tag` can use any VLAN of the bridge's ports.
     pub(super) fn on_bridge(&self, bridge: &str, tag: Option<&str>, kernel: &Snapshot) -> Vec<&Interface> {
         let tagged = tag.map(|tag| format!("{bridge}v{tag}"));
         let mut links = kernel.lower(bridge);
@@ -96,12 +97,13 @@ impl Effects {
         self.changed.iter().filter(|it| touches(it, |name| self.shared_nics.contains(name)))
     }
 
-    /// A change that can interrupt the host's traffic to an unknown destination, which any new network may contain.
+    /// A change that can interrupt the host's traffic to an unknown destination. Any new network counts, because it may contain
+    /// that destination.
     pub(super) fn on_host(&self) -> Option<&Interface> {
         self.changed.iter().find(|it| self.diverts(it, None))
     }
 
-    /// Likewise, also for traffic that needs no route, as with AoE or a link-local address.
+    /// Like [`Self::on_host`], but this also covers traffic that needs no route, such as AoE or a link-local address.
     pub(super) fn on_any_traffic(&self) -> Option<&Interface> {
         self.on_host()
             .or_else(|| self.changed.iter().find(|it| touches(it, |name| self.up_links.contains(name))))
@@ -123,7 +125,7 @@ impl Effects {
         self.changed.iter().map(|it| (it, is_harmless(it))).min_by_key(|(_, is_harmless)| *is_harmless)
     }
 
-    /// Whether a change can take the host's way to one of the `destinations` away, or with `None` to any.
+    /// Whether a change can take away the host's route to one of the `destinations`. `None` stands for any destination.
     fn diverts(&self, interface: &Interface, destinations: Option<&[IpAddr]>) -> bool {
         let sets_route = ["gateway", "gateway6"].iter().any(|key| !setting(interface, key).is_empty())
             || ["method", "method6"].iter().any(|key| setting(interface, key) == "dhcp");
@@ -184,7 +186,8 @@ fn has_other_ports(interface: &Interface, kernel: &Snapshot) -> bool {
     matches!(interface.kind, Kind::Bridge | Kind::Bond) && kernel.links.values().any(differs)
 }
 
-/// Without an `mtu`, a VLAN has that of its parent, and a bond's port that of its bond.
+/// Whether a reload would change the link's MTU. Without an `mtu` option, a VLAN inherits its parent's MTU, and a port that of
+/// its bond.
 fn has_other_mtu(interface: &Interface, link: &Link, kernel: &Snapshot) -> bool {
     let master = link.master.as_ref().and_then(|name| kernel.links.get(name));
     let is_reset = matches!(interface.kind, Kind::Bridge | Kind::Bond)

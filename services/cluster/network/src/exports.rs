@@ -49,7 +49,7 @@ pub(super) fn protocols(root: &Root) -> io::Result<BTreeSet<&'static str>> {
     for path in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
         match File::open(path).and_then(|table| served(BufReader::new(table))) {
             Ok(served) => found.extend(served),
-            // IPv6 is disabled.
+            // The table for IPv6 is missing if IPv6 is disabled.
             Err(error) if error.kind() == ErrorKind::NotFound && path.ends_with('6') => {}
             Err(error) => return Err(io::Error::new(error.kind(), format!("cannot read {path}: {error}"))),
         }
@@ -64,7 +64,7 @@ fn running(root: &Root) -> io::Result<BTreeSet<&'static str>> {
     let (own, mut found) = (namespace(&below(root, "/proc/self")), BTreeSet::new());
     let processes = entries(root, "/proc").map_err(io::Error::other)?;
     for (_, path) in processes.iter().filter(|(name, _)| name.parse::<u32>().is_ok()) {
-        // It may have exited.
+        // The process may have exited since it was listed.
         let Ok(name) = fs::read_to_string(path.join("comm")) else { continue };
         let known = PROGRAMS.iter().filter(|(_, programs)| programs.contains(&name.trim_end()));
         found.extend(known.filter(|_| namespace(path) == own).map(|(protocol, _)| *protocol));
@@ -75,7 +75,8 @@ fn running(root: &Root) -> io::Result<BTreeSet<&'static str>> {
     Ok(found)
 }
 
-/// The kernel lists the listening sockets first, so the connections are never read.
+/// The protocols of the listening sockets in a table of `/proc/net`. The kernel lists those first, so reading stops at the first
+/// connection.
 fn served(table: impl BufRead) -> io::Result<BTreeSet<&'static str>> {
     let mut found = BTreeSet::new();
     for line in table.lines().skip(1) {

@@ -3,12 +3,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    process::Stdio,
     time::Duration,
 };
 
 use network_core::{Host, IpNet};
 use quorate_daemon::interfaces::FLOATING_LABEL;
+use quorate_program::Program;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Snapshot {
     pub(super) links: BTreeMap<String, Link>,
-    /// The main table.
+    /// The routes of the main table.
     pub(super) routes: Vec<Route>,
 }
 
@@ -127,7 +127,7 @@ impl Snapshot {
 }
 
 impl Link {
-    /// Empty for hardware.
+    /// The type of a virtual link, such as `bridge`. It is empty for hardware.
     pub(super) fn kind(&self) -> &str {
         self.linkinfo["info_kind"].as_str().unwrap_or_default()
     }
@@ -168,7 +168,7 @@ impl Address {
         format!("{}/{}", self.local, self.prefixlen)
     }
 
-    /// By the marks that `floating::host` sets.
+    /// Whether this is the cluster's floating address, judged by the marks with which clusterd adds it.
     fn is_floating(&self) -> bool {
         self.dynamic && (self.label.ends_with(FLOATING_LABEL) || (self.nodad && self.deprecated))
     }
@@ -196,21 +196,18 @@ impl Route {
 }
 
 /// Runs `ip`, or `bridge` for the object `vlan`. No interface name contains a space.
-pub(super) async fn ip(arguments: &str) -> Result<Vec<u8>, String> {
+pub(super) async fn ip(arguments: &str) -> Result<String, String> {
     let program = if arguments.starts_with("vlan ") { "bridge" } else { "ip" };
-    let mut command = tokio::process::Command::new(program);
-    command.args(arguments.split(' ')).stdin(Stdio::null()).kill_on_drop(true);
-    let cause = match tokio::time::timeout(TIMEOUT, command.output()).await {
-        Ok(Ok(output)) if output.status.success() => return Ok(output.stdout),
-        Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-        Ok(Err(error)) => format!("{error}; it is in the package iproute2"),
-        Err(_) => "timed out".to_owned(),
-    };
-    Err(format!("'{program} {arguments}' failed: {cause}"))
+    let output = Program::new(program, "iproute2").args(arguments.split(' ')).deadline(TIMEOUT).run().await;
+    output.map_err(|error| match error {
+        quorate_program::Error::Failed(output) => {
+            format!("'{program} {arguments}' failed: {}", output.stderr.trim())
+        }
+        other => format!("'{program} {arguments}' failed: {other}"),
+    })
 }
 
 async fn query<T: DeserializeOwned>(arguments: &str) -> Result<Vec<T>, String> {
-    let output = ip(&format!("-json {arguments}")).await?;
-    serde_json::from_str(&String::from_utf8_lossy(&output))
+    serde_json::from_str(&ip(&format!("-json {arguments}")).await?)
         .map_err(|error| format!("'ip {arguments}' printed invalid JSON: {error}"))
 }

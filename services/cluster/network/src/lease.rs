@@ -67,7 +67,8 @@ pub(super) async fn extend_all(node: &NodeAccess, peers: Vec<String>) -> Result<
     )))
 }
 
-/// A lease stays long until its next renewal, so this is safe without quorum. A request that remains expires.
+/// Withdraws the extension on all nodes. This is safe without quorum, because a lease stays long until its next renewal. A
+/// request that cannot be withdrawn expires by itself.
 pub(super) async fn release_all(node: &NodeAccess) {
     let own = lease_extension::withdraw(&node.root, node.name.as_str()).err().map(|error| error.to_string());
     for failure in call_peers(node, needs::peers(node).await, true).await.into_iter().chain(own) {
@@ -75,7 +76,7 @@ pub(super) async fn release_all(node: &NodeAccess) {
     }
 }
 
-/// Returns the failures.
+/// Has the `peers` extend or release their leases, and returns their failures.
 async fn call_peers(node: &NodeAccess, peers: Vec<String>, release: bool) -> Vec<String> {
     let call = |name: String| async move {
         let request = ExtendLeaseRequest { node: node.name.to_string(), release };

@@ -13,7 +13,7 @@ use super::{
     kernel::{Link, Snapshot},
 };
 
-/// A program in the node's `sbin`. A node below `--root` never uses that of its host.
+/// Finds a program in the node's `sbin`. A node below `--root` never uses the programs of its host.
 pub(super) fn program(root: &Root, name: &str) -> Option<PathBuf> {
     ["usr/sbin", "sbin"]
         .into_iter()
@@ -51,7 +51,7 @@ pub(super) fn read_only_reason(root: &Root, active: &Config, kernel: &Snapshot) 
 fn other_manager(root: &Root, link: &Link) -> Result<Option<String>, String> {
     let name = &link.ifname;
     let exists = |path: &str| found(path, below(root, path).symlink_metadata()).map(|file| file.is_some());
-    // The state files outlive their daemon.
+    // A network manager's state files remain after it has stopped, so they alone prove nothing.
     let state = |unit: &str, directory: &str, prefix: &str| -> Result<Option<String>, String> {
         if !exists(&format!("run/systemd/units/invocation:{unit}.service"))? {
             return Ok(None);
@@ -80,7 +80,7 @@ fn other_manager(root: &Root, link: &Link) -> Result<Option<String>, String> {
     )))
 }
 
-/// `None` if the file is missing.
+/// Turns the error of a missing file into `None`.
 fn found<T>(path: &str, result: io::Result<T>) -> Result<Option<T>, String> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -88,7 +88,8 @@ fn found<T>(path: &str, result: io::Result<T>) -> Result<Option<T>, String> {
     }
 }
 
-/// Whether `NetworkManager` generated this connection only to describe a link that another program configures. In doubt, it did not.
+/// Whether `NetworkManager` generated this connection only to describe a link that another program configures. In doubt, the
+/// result is false.
 fn is_external(root: &Root, uuid: &str) -> bool {
     let files =
         fs::read_dir(below(root, "run/NetworkManager/system-connections")).into_iter().flatten().flatten();

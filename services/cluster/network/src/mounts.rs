@@ -11,25 +11,25 @@ use procfs_core::process::MountInfo;
 use quorate_daemon::Root;
 use quorate_formats::{
     storage::{Storage, StorageKind},
-    syntax::text,
+    syntax::{mounts::unescape, text},
 };
 
 use super::below;
 
 const CIFS: [&str; 2] = ["cifs", "smb3"];
 const NFS: [&str; 2] = ["nfs", "nfs4"];
-/// The other types in which a lookup can wait for a server.
+/// The file systems other than NFS and CIFS in which a lookup can wait for a server.
 const REMOTE: [&str; 7] = ["9p", "autofs", "ceph", "fuse", "gfs2", "ocfs2", "virtiofs"];
 /// The kernel's limit of symbolic links in one path.
 const LINKS_MAX: u8 = 40;
 
 pub(super) struct Mount {
     pub(super) point: PathBuf,
-    /// The file that defines it, if it is not mounted yet.
+    /// The file that defines the mount, if it is not mounted yet.
     pub(super) planned_in: Option<&'static str>,
     /// The lease of NFS 4 in seconds.
     pub(super) lease: Option<u64>,
-    /// The same for all mounts of a superblock; empty if it is not mounted yet.
+    /// The device number, which all mounts of a superblock share. It is empty for a planned mount.
     device: String,
     kind: String,
     options: String,
@@ -77,7 +77,7 @@ impl Mount {
 pub(super) struct Mounts(Vec<Mount>);
 
 impl Mounts {
-    /// `storages` are those that are enabled on this node.
+    /// Reads the planned and the present mounts. `storages` are those that are enabled on this node.
     pub(super) fn read(root: &Root, storages: &[Storage]) -> io::Result<Self> {
         let fstab = match fs::read(below(root, "/etc/fstab")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -106,7 +106,8 @@ impl Mounts {
         let mut found = Vec::new();
         for init in children.split_whitespace().map(|pid| monitor.with_file_name(pid)) {
             let mountinfo = unless_exited(&init, read(&init, "mountinfo"))?;
-            // Only its owner can read the leases, which an unprivileged container cannot have.
+            // Only the owner of a process can read its NFS leases, so they are read only if it has an NFS mount. An unprivileged
+            // container cannot have one.
             let has_nfs = self.foreign(of_tables(&mountinfo, "")?).iter().any(|mount| !mount.is_cifs());
             let mountstats =
                 if has_nfs { unless_exited(&init, read(&init, "mountstats"))? } else { String::new() };
@@ -134,7 +135,8 @@ impl Mounts {
         self.at(path).filter(|mount| mount.is_writable_share()).collect()
     }
 
-    /// Likewise, the other file systems that can depend on the network. Their servers and timeouts are unknown.
+    /// Like [`Self::shares_at`], for the other file systems that can depend on the network. Their servers and timeouts are
+    /// unknown.
     pub(super) fn other_remote_at(&self, path: &Path) -> Vec<&Mount> {
         self.at(path).filter(|mount| mount.can_hang() && !mount.is_share()).collect()
     }
@@ -166,7 +168,7 @@ impl Mounts {
         resolved
     }
 
-    /// Returns whether a component could not be examined.
+    /// Appends `path` to `resolved` and follows its links. Returns whether a component could not be examined.
     fn walk(&self, resolved: &mut PathBuf, path: &Path, links: &mut u8) -> bool {
         use io::ErrorKind::{InvalidInput, NotADirectory, NotFound};
         let mut is_opaque = false;
@@ -209,7 +211,7 @@ fn read(process: &Path, name: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&fs::read(&path).map_err(failed)?).into_owned())
 }
 
-/// The empty text if a read has failed because its process is gone or, with `EINVAL`, has left its mount namespace.
+/// Returns the empty text if a read has failed because its process is gone or, with `EINVAL`, has left its mount namespace.
 fn unless_exited(process: &Path, text: io::Result<String>) -> io::Result<String> {
     match text {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput || !process.try_exists()? => {
@@ -219,7 +221,8 @@ fn unless_exited(process: &Path, text: io::Result<String>) -> io::Result<String>
     }
 }
 
-/// Of several mounts on one point, each gets the shortest lease. A client that has none yet reports 0.
+/// Parses the kernel's mount tables. Several mounts on one point all get the shortest of their leases. A client without a lease
+/// reports 0.
 pub(super) fn of_tables(mountinfo: &str, mountstats: &str) -> io::Result<Vec<Mount>> {
     let mut mounts: Vec<Mount> = mountinfo.lines().map(of_mountinfo).collect::<io::Result<_>>()?;
     let mut point = PathBuf::new();
@@ -265,14 +268,10 @@ pub(super) fn is_for_disks(storage: &Storage) -> bool {
     storage.content().iter().any(|content| matches!(*content, "images" | "rootdir"))
 }
 
-/// A field of `mountinfo` or fstab.
-pub(super) fn unescape(field: &str) -> String {
-    field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
-}
-
 fn of_mountinfo(line: &str) -> io::Result<Mount> {
     let info = MountInfo::from_line(line).map_err(|error| io::Error::other(error.to_string()))?;
-    // Those of the superblock, which no sandbox makes read-only. `MountInfo` ends them at a space in a CIFS user name.
+    // These are the superblock's options, which no sandbox makes read-only. They are taken from the line, because `MountInfo`
+    // cuts them off at a space in a CIFS user name.
     let options = line.split_once(" - ").and_then(|(_, rest)| rest.splitn(3, ' ').nth(2));
     Ok(Mount {
         point: unescape(&info.mount_point.to_string_lossy()).into(),

@@ -22,6 +22,7 @@ use super::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// The MTU of a link without an `mtu` option.
 pub(super) const DEFAULT_MTU: u32 = 1500;
 
 /// An address of another member.

@@ -27,7 +27,7 @@ use super::{
     not_ready, shares,
 };
 
-/// Exceeds the longest round trip that the ring supports.
+/// The limit of one probe. It exceeds the longest round trip that the ring supports.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The size of an echo request that fits every link.
@@ -57,7 +57,7 @@ enum Probe {
 
 /// The probes that passed before the trial.
 pub(super) struct Baseline {
-    /// Each with the name of its target.
+    /// The probes, each with the name of its target.
     probes: BTreeMap<Probe, String>,
     reported: BTreeSet<String>,
     /// What the trial cannot check, with the cause.
@@ -238,7 +238,7 @@ async fn failed(probes: &BTreeMap<Probe, String>, kernel: &Snapshot) -> Vec<Prob
 }
 
 impl Probe {
-    /// May wait forever.
+    /// Runs the probe. It may wait forever, so the caller sets the limit.
     async fn passes(self, kernel: &Snapshot) -> bool {
         match self {
             Self::Connect(ip, port) => TcpStream::connect((ip, port))
@@ -285,7 +285,8 @@ async fn is_neighbour(address: SocketAddr) -> bool {
     if matches!(timeout(POLL_INTERVAL, echo(address, SMALL)).await, Ok(Ok(()))) {
         return true;
     }
-    // It may filter ICMP. A cached entry proves nothing, and the next packet makes the kernel ask again.
+    // The gateway may filter ICMP, so its neighbour entry decides. A cached entry proves nothing; after a flush, the next packet
+    // makes the kernel ask again.
     let _ = ip(&format!("neighbour flush to {}", address.ip())).await;
     loop {
         let _ = tokio::join!(timeout(POLL_INTERVAL, echo(address, SMALL)), tokio::time::sleep(POLL_INTERVAL));

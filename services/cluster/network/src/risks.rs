@@ -11,9 +11,9 @@ use quorate_formats::syntax::{property, text};
 
 use super::{effects::Effects, kernel::Snapshot, running::Running, trial::SETTLE_TIME};
 
-/// Follows a [`remedy`] in an error.
+/// The words that follow a [`remedy`] in an error message.
 pub(super) const HOW_TO_ACCEPT: &str = "with --accept-interruption";
-/// Stands in a list of VMIDs for the clients of the host's own storage servers.
+/// In a list of VMIDs, this value stands for the clients of the host's own storage servers.
 pub(super) const STORAGE_CLIENTS: u32 = 0;
 
 /// The guests for which the caller accepts an interruption.
@@ -40,7 +40,8 @@ impl Acceptance {
 /// Why an outage endangers a running guest. Any hazard shortens the outage to [`super::trial::SHORT_OUTAGE`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Hazard {
-    /// Even that is too long. `subject` follows the word "guests", and `remedy` is an alternative to stopping them.
+    /// Even the shortened outage is too long. `subject` follows the word "guests", and `remedy` is an alternative to stopping
+    /// them.
     Fragile {
         subject: String,
         remedy: Option<String>,
@@ -118,7 +119,7 @@ impl Risks {
                 self.effects.on_route_to(self.servers.as_deref())?,
                 "it can interrupt the shares of running guests".to_owned(),
             ),
-            // Only some of its servers are known.
+            // Only some servers of such a client are known, so a change of any link or route counts.
             Hazard::Device(client) => {
                 (self.effects.on_any_traffic()?, format!("it can interrupt {client} for running guests"))
             }

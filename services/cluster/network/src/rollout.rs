@@ -14,7 +14,7 @@ use clusterd_base::{
 use futures_util::future::join_all;
 use prost::Message as _;
 use prost_types::Any;
-use quorate_daemon::client::{DaemonChannel, deadline};
+use quorate_daemon::client::deadline;
 use quorate_proto::cluster::v1::{
     self as api, network_edit::Action, network_service_client::NetworkServiceClient,
     procedure_service_client::ProcedureServiceClient, watch_procedure_response::Update,
@@ -33,7 +33,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A trial can break a connection silently, so each watch is replaced after this time.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Exceeds a trial with the slowest rollback.
+/// The limit for one node. It exceeds a trial with the slowest rollback.
 const NODE_TIMEOUT: Duration = Duration::from_secs(210);
 
 /// The procedure's input is the encoded request, with the guests that its acceptance covers in `accepted_guests`.
@@ -174,14 +174,6 @@ fn edits(request: &api::ApplyClusterNetworkRequest, name: &str) -> Vec<api::Netw
     edits
 }
 
-async fn channel(node: &NodeAccess, name: &str) -> Result<DaemonChannel> {
-    if name == node.name.as_str() {
-        Ok(node.daemons.channel(clusterd_base::NAME))
-    } else {
-        node.peer(name).await
-    }
-}
-
 async fn apply(
     node: &NodeAccess,
     name: &str,
@@ -199,7 +191,10 @@ async fn apply(
         accepted_guests: request.accepted_guests.clone(),
     };
     let request = Origin { user: user.to_owned(), is_async: false }.apply(deadline(request, CALL_TIMEOUT));
-    match NetworkServiceClient::new(channel(node, name).await?).apply_network(request).await {
+    match NetworkServiceClient::new(node.channel_to(name, clusterd_base::NAME).await?)
+        .apply_network(request)
+        .await
+    {
         Ok(response) => Ok(response.into_inner()),
         Err(status) => Err(naming(name, status.into())),
     }
@@ -301,7 +296,7 @@ async fn watch(
     after: &mut u64,
     context: &Context,
 ) -> Result<Option<api::Procedure>> {
-    let mut client = ProcedureServiceClient::new(channel(node, name).await?);
+    let mut client = ProcedureServiceClient::new(node.channel_to(name, clusterd_base::NAME).await?);
     if context.is_cancelled() {
         client.cancel_procedure(api::CancelProcedureRequest { id: id.to_owned() }).await?;
     }

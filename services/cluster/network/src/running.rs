@@ -24,7 +24,7 @@ use super::{
     mounts, not_ready, shares,
 };
 
-/// Shorter than the time for which a peer waits for this node's interfaces.
+/// The limit for listing a node's guests. It is shorter than the time for which a peer waits for this node's interfaces.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a trial waits for the starts that have begun before it.
 pub(super) const STARTS_TIMEOUT: Duration = Duration::from_secs(20);
@@ -51,9 +51,9 @@ pub(super) async fn hold_starts(root: &Root, id: &str, limit: Duration) -> Resul
 /// The running guests that depend on this node's network.
 #[derive(Default)]
 pub(super) struct Running {
-    /// Those with a process here; `None` if guestd does not respond.
+    /// The guests with a process on this node; `None` if guestd does not respond.
     local: Option<Vec<GuestStatus>>,
-    /// Those of other nodes, by the storage that this node serves to them.
+    /// The guests of other nodes, by the storage that this node serves to them.
     pub(super) served: BTreeMap<String, BTreeSet<u32>>,
     /// The VMs of any node that replicate synchronously from or to this one.
     pub(super) replicated: BTreeSet<u32>,

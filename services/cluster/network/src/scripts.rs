@@ -1,9 +1,10 @@
 //! The admin's own scripts that a reload runs. Like hooks, they can change any link or route.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 
 use network_core::{Interface, Kind};
 use quorate_daemon::Root;
+use quorate_program::Program;
 
 use super::devices::entries;
 
@@ -19,7 +20,7 @@ pub(super) fn find_local(root: &Root) -> Option<Interface> {
     let mut is_packaged = |file: &str| {
         let text = packages.get_or_insert_with(|| packaged_files(root));
         let line = format!(" {file} ");
-        text.split(|byte| *byte == b'\n').any(|it| it.starts_with(line.as_bytes()))
+        text.lines().any(|it| it.starts_with(&line))
     };
     DIRECTORIES.into_iter().find_map(|name| {
         let directory = format!("/etc/network/{name}");
@@ -47,10 +48,10 @@ pub(super) fn find_local(root: &Root) -> Option<Interface> {
 }
 
 /// The configuration files of all packages, one per line with its checksum; empty if dpkg cannot list them.
-fn packaged_files(root: &Root) -> Vec<u8> {
-    let mut query = Command::new("dpkg-query");
-    query.arg("--root").arg(root.as_path()).args(["--show", "--showformat", "${Conffiles}\n"]);
-    query.output().map(|output| output.stdout).unwrap_or_default()
+fn packaged_files(root: &Root) -> String {
+    let query = Program::new("dpkg-query", "dpkg").arg("--root").arg(root.as_path());
+    let output = query.args(["--show", "--showformat", "${Conffiles}\n"]).output_blocking();
+    output.map(|output| output.stdout).unwrap_or_default()
 }
 
 fn is_executable(path: &Path) -> bool {

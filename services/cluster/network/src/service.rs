@@ -34,7 +34,7 @@ impl Network {
         Ok((Configs::load(&self.node.root)?, kernel))
     }
 
-    /// The caller holds `editing`.
+    /// Loads both files, and checks that they may be changed. The caller must hold the lock `editing`.
     async fn load_for_change(&self, digest: &str) -> Result<(Configs, Snapshot)> {
         self.runner.check_unlocked(LOCK)?;
         let (configs, kernel) = self.load().await?;

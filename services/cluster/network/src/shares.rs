@@ -24,7 +24,7 @@ use quorate_formats::{
     guest::references::is_disk_key,
     paths,
     storage::{Storage, StorageConfig, StorageKind},
-    syntax::{property, section, text},
+    syntax::{mounts::unescape, property, section, text},
 };
 use quorate_proto::config::v1::Guest;
 use tokio::{task::spawn_blocking, time::timeout};
@@ -42,7 +42,8 @@ use super::{
     trial::SHORT_OUTAGE,
 };
 
-/// In seconds. A renewal that is sent with a third of the lease left is lost in the outage, and TCP next retransmits it after
+/// The shortest NFS lease that survives an outage, in seconds. A renewal that is sent with a third of the lease left is lost in
+/// the outage, and TCP next retransmits it after
 /// 25.4 s, since its timer doubles from 0.2 s.
 const LEASE_MIN: u64 = 3 * 26;
 const _: () = assert!(SHORT_OUTAGE.as_secs() < 25, "the outage must end before that retransmission");
@@ -54,9 +55,9 @@ const MAPPINGS: &str = "mapping/directory.cfg";
 /// A file or directory to which guests can write.
 struct Target {
     path: PathBuf,
-    /// Its user, for messages.
+    /// The guest or storage that uses it, as messages name it.
     name: String,
-    /// That user, if it is a running guest.
+    /// The VMID of that user, if it is a running guest.
     vmid: Option<u32>,
 }
 
@@ -89,7 +90,7 @@ fn of_device(timeout: devices::Timeout) -> Option<Hazard> {
     }
 }
 
-/// What cannot be checked counts as fragile.
+/// The hazard of something that cannot be checked, which counts as fragile.
 fn unknown(subject: String) -> Hazard {
     Hazard::Fragile { subject, remedy: None }
 }
@@ -106,7 +107,7 @@ fn short_lease(mount: &Mount) -> Option<Hazard> {
     ))
 }
 
-/// `kernel` has the active configuration.
+/// Collects the dangers of the pending change to the writes of guests. `kernel` must show the active configuration.
 pub(super) async fn risks(
     node: &NodeAccess,
     configs: &Configs,
@@ -220,7 +221,7 @@ fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target], 
     for target in targets {
         if !shares.is_empty() && table.is_opaque(&target.path) {
             risks.add(Hazard::Share, target.vmid);
-            // The soft ones that are not for backups are rejected below.
+            // Soft mounts are left out here, because those that are not for backups are rejected below.
             let is_fragile = |it: &&&Mount| !it.is_soft() && (it.is_cifs() || short_lease(it).is_some());
             if let Some(mount) = shares.iter().find(is_fragile) {
                 let [path, point] = [&target.path, &mount.point].map(|it| it.display());
@@ -321,7 +322,7 @@ fn writable_source(key: &str, value: &str) -> Option<String> {
         "lxc.mount.entry" => {
             let mut fields = value.split_ascii_whitespace();
             let (source, options) = (fields.next()?, fields.nth(2).unwrap_or_default());
-            options.split(',').all(|option| option != "ro").then(|| mounts::unescape(source))
+            options.split(',').all(|option| option != "ro").then(|| unescape(source))
         }
         "lxc.rootfs.path" => value.rsplit(':').next().map(str::to_owned),
         _ if is_disk_key(key) || key == "rootfs" || key.starts_with("mp") => {

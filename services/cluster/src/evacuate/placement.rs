@@ -1,7 +1,8 @@
 //! The targets of an evacuation, which had's planner chooses and migrationd checks.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use clusterd_base::retry;
 use quorate_daemon::client::deadline;
 use quorate_proto::{
     ha::v1::{PlacementGuest, Plan, PlanDrainRequest, PlannedMove, UnplacedGuest},
@@ -9,7 +10,7 @@ use quorate_proto::{
 };
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::Code;
+use tonic::{Code, Status};
 
 use super::{
     clients::{Clients, Principal},
@@ -53,14 +54,15 @@ pub(super) async fn plan(clients: &Clients, options: &Options, mut staying: Vec<
     }
     let (node, targets) = (options.node.clone(), options.targets.clone());
     let request = PlanDrainRequest { node, targets, staying, only_active: false };
-    let started = Instant::now();
-    let response = loop {
-        match clients.planner().plan_drain(deadline(request.clone(), PLAN_TIMEOUT)).await {
-            Err(status) if status.code() == Code::Unavailable && started.elapsed() < RETRY_TIMEOUT => {}
-            result => break result.map_err(|status| clients.explain("had", status))?,
-        }
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    };
+    let call = || async { clients.planner().plan_drain(deadline(request.clone(), PLAN_TIMEOUT)).await };
+    let response = retry::within(
+        RETRY_TIMEOUT,
+        RETRY_INTERVAL,
+        |status: &Status| status.code() == Code::Unavailable,
+        call,
+    )
+    .await;
+    let response = response.map_err(|status| clients.explain("had", status))?;
     let mut plan = response.into_inner().plan.unwrap_or_default();
     // A guest may have been created since they were listed.
     let is_selected = |guest: Option<&PlacementGuest>| guest.is_some_and(|guest| options.selects(guest.vmid));

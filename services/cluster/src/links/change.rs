@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, pin::Pin, sync::Arc, time::Duration};
 
+use clusterd_base::retry;
 use prost_types::Any;
 use quorate_client::Transaction;
 use quorate_proto::{
@@ -10,7 +11,6 @@ use quorate_proto::{
 };
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::{
@@ -289,7 +289,7 @@ impl LinkChange {
         }
         let current = self.poll(APPLY_TIMEOUT, || async { Ok(env.store.conf().await?) }).await?;
         let (tree, config_version) = edit.apply(current.tree).map_err(Error::invalid_parameters)?;
-        let write = ConfWrite { replaces: current.version, text: tree.print(), config_version };
+        let write = ConfWrite { replaces: current.file_version, text: tree.print(), config_version };
         Ok(Pending { write, inverse: edit.inverse(&current.conf) })
     }
 
@@ -357,14 +357,8 @@ impl LinkChange {
     where
         F: Future<Output = Result<T, StepError>>,
     {
-        let end = Instant::now() + self.timeout.unwrap_or(default_timeout);
-        loop {
-            match attempt().await {
-                Err(error) if error.may_pass() && Instant::now() < end => {}
-                result => return result,
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        retry::within(self.timeout.unwrap_or(default_timeout), POLL_INTERVAL, StepError::may_pass, attempt)
+            .await
     }
 }
 

@@ -29,8 +29,9 @@ use self::{
     plan::{Addresses, Edit},
 };
 use crate::{
+    corosync::CurrentConf,
     error::{Error, Result},
-    procedure::{CONF_LOCK, Conf, Runner, Store},
+    procedure::{CONF_LOCK, Runner, Store},
 };
 
 /// Findings that rule out a proposed configuration. Other findings do not depend on it.
@@ -99,7 +100,12 @@ impl Links {
 
     /// Has all nodes validate the result of the first edit, which contains every new address. Returns the nodes that did not
     /// respond.
-    async fn validate(&self, current: &Conf, first: &Edit, timeout: Option<Duration>) -> Result<Vec<String>> {
+    async fn validate(
+        &self,
+        current: &CurrentConf,
+        first: &Edit,
+        timeout: Option<Duration>,
+    ) -> Result<Vec<String>> {
         let (proposed, _) = first.apply(current.tree.clone()).map_err(Error::invalid_parameters)?;
         let report = (self.env.examine)(proposed.print(), timeout.unwrap_or(EXAMINE_TIMEOUT)).await?;
         let problems: Vec<String> = report

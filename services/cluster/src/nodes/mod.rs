@@ -26,7 +26,6 @@ use quorate_proto::cluster::v1::{
     InstallConfResponse, RenameNodeRequest, RenameNodeResponse, node_service_server::NodeService,
 };
 use quorate_types::Reason;
-use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use crate::{
@@ -97,12 +96,5 @@ impl NodeService for Nodes {
 async fn retry<T, F: Future<Output = Result<T>>>(step: impl Fn() -> F) -> Result<T> {
     let may_pass =
         |error: &Error| error.is_transient() || error.is_conflict() || error.is(Reason::LifeCycleBusy);
-    let end = Instant::now() + STEP_TIMEOUT;
-    loop {
-        match step().await {
-            Err(error) if may_pass(&error) && Instant::now() < end => {}
-            result => return result,
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+    clusterd_base::retry::within(STEP_TIMEOUT, POLL_INTERVAL, may_pass, step).await
 }

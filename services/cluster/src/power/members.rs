@@ -45,12 +45,7 @@ impl Power {
     }
 
     async fn guestd(&self, node: &str) -> Result<HoldServiceClient<DaemonChannel>> {
-        let is_local = node == self.node.name.as_str();
-        Ok(HoldServiceClient::new(if is_local {
-            self.node.daemons.channel("guestd")
-        } else {
-            self.node.peer(node).await?
-        }))
+        Ok(HoldServiceClient::new(self.node.channel_to(node, "guestd").await?))
     }
 
     pub(super) async fn hold(

@@ -1,5 +1,6 @@
 //! The cluster's key and client certificate for the QNetd server, and the server's CA. Errors are lists of problems.
 
+use quorate_pki::ca::to_pem;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PublicKeyData as _};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -74,7 +75,7 @@ impl Credentials {
 
     /// The bundle for the config store: CA, certificate, key.
     pub(super) fn to_pem(&self) -> String {
-        [pem(&self.ca), pem(&self.certificate), self.key.clone()].concat()
+        [to_pem("CERTIFICATE", &self.ca), to_pem("CERTIFICATE", &self.certificate), self.key.clone()].concat()
     }
 }
 
@@ -86,13 +87,6 @@ fn read(what: &str, bytes: &[u8]) -> Result<CertificateDer<'static>, Vec<String>
         Ok(_) => Ok(CertificateDer::from(bytes.to_vec())),
         Err(_) => Err(invalid(what, "not a certificate in PEM or DER format")),
     }
-}
-
-fn pem(certificate: &CertificateDer<'_>) -> String {
-    use base64::{Engine as _, engine::general_purpose::STANDARD};
-    let text = STANDARD.encode(certificate);
-    let lines: Vec<&str> = text.as_bytes().chunks(64).filter_map(|line| str::from_utf8(line).ok()).collect();
-    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
 #[cfg(test)]

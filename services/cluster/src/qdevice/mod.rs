@@ -9,25 +9,21 @@ use bytes::Bytes;
 use corosync_conf::DEVICE_CREDENTIALS_PATH;
 use prost_types::Any;
 use quorate_client::Transaction;
-use quorate_daemon::{
-    Root, caller,
-    client::{DEADLINE, DaemonChannel, daemon_channel, deadline},
-};
+use quorate_daemon::caller;
 use quorate_proto::{
     cluster::v1::{
         CreateQdeviceCsrRequest, CreateQdeviceCsrResponse, RemoveQdeviceRequest, RemoveQdeviceResponse,
         SetUpQdeviceRequest, SetUpQdeviceResponse, qdevice_service_server::QdeviceService,
         set_up_qdevice_request::Certificates,
     },
-    quorum::v1::{
-        GetStatusRequest, QuorumStatus, quorum_node::State, quorum_service_client::QuorumServiceClient,
-    },
+    quorum::v1::quorum_node::State,
 };
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
 
 use self::credentials::{Credentials, Key};
 use crate::{
+    daemons::Daemons,
     error::{Error, Result},
     procedure::{CONF_LOCK, ConfWrite, Context, Procedure, Runner, Store, pack},
     quorum_guard,
@@ -42,18 +38,14 @@ const CERTIFICATE_BYTES_MAX: usize = 64 << 10;
 pub struct Qdevice {
     runner: Runner,
     store: Store,
-    quorum: QuorumServiceClient<DaemonChannel>,
+    daemons: Daemons,
 }
 
 impl Qdevice {
-    /// The service of the node under `root`.
+    /// The service of the node that has these daemons.
     #[must_use]
-    pub fn new(root: &Root, runner: Runner) -> Self {
-        Self {
-            runner,
-            store: Store::new(root),
-            quorum: QuorumServiceClient::new(daemon_channel(root, "quorumd")),
-        }
+    pub fn new(daemons: Daemons, runner: Runner) -> Self {
+        Self { runner, store: Store::new(daemons.root()), daemons }
     }
 
     /// Resumes an interrupted setup or removal.
@@ -67,14 +59,9 @@ impl Qdevice {
         file.map(|file| Key::from_pem(&file.text()).map_err(Error::invalid_parameters)).transpose()
     }
 
-    async fn votes(&self) -> Result<QuorumStatus> {
-        let response = self.quorum.clone().get_status(deadline(GetStatusRequest {}, DEADLINE)).await?;
-        Ok(response.into_inner().status.unwrap_or_default())
-    }
-
     /// An offline node would keep counting votes without the device.
     async fn require_all_online(&self) -> Result<()> {
-        let nodes = self.votes().await?.nodes;
+        let nodes = self.daemons.quorum_status().await?.nodes;
         let offline: Vec<String> =
             nodes.into_iter().filter(|node| node.state() != State::Member).map(|node| node.name).collect();
         if offline.is_empty() {
@@ -166,7 +153,7 @@ impl QdeviceService for Qdevice {
             Some(certificates) => self.bundle(certificates, current.conf.totem.cluster_name.as_str()).await?,
             None => String::new(),
         };
-        let write = ConfWrite { replaces: current.version, text, config_version };
+        let write = ConfWrite { replaces: current.file_version, text, config_version };
         let setup = Setup { host: plan.host, algorithm, votes, write };
         if request.dry_run {
             return Ok(Response::new(setup.result()));
@@ -185,11 +172,16 @@ impl QdeviceService for Qdevice {
             edit::remove(current.tree, &current.conf).map_err(Error::invalid_parameters)?;
         let mut next = current.conf.clone();
         next.quorum.device = None;
-        quorum_guard::check("cannot remove the QDevice", &self.votes().await?, &current.conf, &next)?;
+        quorum_guard::check(
+            "cannot remove the QDevice",
+            &self.daemons.quorum_status().await?,
+            &current.conf,
+            &next,
+        )?;
         if request.get_ref().dry_run {
             return Ok(Response::new(RemoveQdeviceResponse { config_version }));
         }
-        let removal = Removal { write: ConfWrite { replaces: current.version, text, config_version } };
+        let removal = Removal { write: ConfWrite { replaces: current.file_version, text, config_version } };
         let id = self.runner.start(removal, self.store.clone(), caller::of(&request)).await?;
         Ok(Response::new(self.runner.wait(&id).await?))
     }

@@ -2,6 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
+use clusterd_base::blocking;
 use quorate_client::ConfigStore;
 use quorate_config_backup::{Snapshot, archive};
 use quorate_daemon::{client::deadline, telemetry::chain};
@@ -35,12 +36,4 @@ pub async fn write(store: &ConfigStore, path: &Path) -> Result<()> {
         })
     })
     .await?
-}
-
-/// Starts work whose duration grows with the size of a snapshot on a blocking thread.
-pub(super) fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> impl Future<Output = Result<T>> {
-    let task = tokio::task::spawn_blocking(work);
-    async { task.await.map_err(|error| Error::internal(error.to_string())) }
 }

@@ -96,8 +96,12 @@ impl Hold {
         }
         let guests = hold.hold_onboot(backup, current, selection, &mut warnings);
         hold.hold_ha(backup, current, selection, &guests, &mut warnings);
-        hold.hold_jobs(backup, current, selection, !guests.is_empty(), &mut warnings);
-        hold.hold_replication(backup, current, selection, &mut warnings);
+        let unchanged = BACKUP_JOBS.hold(&mut hold.jobs, backup, current, selection, &mut warnings);
+        warnings.extend(unchanged.iter().filter(|_| !guests.is_empty()).map(|name| {
+            format!("this cluster's job '{name}' stays enabled, and may select imported guests")
+        }));
+        // The other cluster may still use the volumes that a replication job would overwrite.
+        REPLICATION_JOBS.hold(&mut hold.replication, backup, current, selection, &mut warnings);
         if hold != Self::default() {
             let record = serde_json::to_string(&Format::V1.marked(&hold)).expect("maps of strings serialize");
             put(backup, IMPORT_HOLD, record);
@@ -168,60 +172,6 @@ impl Hold {
         }
     }
 
-    fn hold_jobs(
-        &mut self,
-        backup: &mut Snapshot,
-        current: &Snapshot,
-        selection: &Selection,
-        has_guests: bool,
-        warnings: &mut Vec<String>,
-    ) {
-        let mut jobs = match section::parse(&resulting(JOBS_CFG, backup, current, selection)) {
-            Ok(jobs) => jobs,
-            Err(error) => return warnings.push(not_held(JOBS_CFG, &error)),
-        };
-        let (active, before) = (section::parse(&text(current, JOBS_CFG)).unwrap_or_default(), jobs.clone());
-        for job in jobs.iter_mut().filter(|job| job.flag("enabled", true)) {
-            if !active.iter().any(|own| own.name == job.name && own.settings == job.settings) {
-                self.jobs.insert(job.name.clone(), job.get("enabled").unwrap_or_default().to_owned());
-                job.set("enabled", "0");
-            } else if has_guests {
-                warnings.push(format!(
-                    "this cluster's job '{}' stays enabled, and may select imported guests",
-                    job.name
-                ));
-            }
-        }
-        if jobs != before {
-            put(backup, JOBS_CFG, jobs.to_string());
-        }
-    }
-
-    /// The other cluster may still use the volumes that a job would overwrite.
-    fn hold_replication(
-        &mut self,
-        backup: &mut Snapshot,
-        current: &Snapshot,
-        selection: &Selection,
-        warnings: &mut Vec<String>,
-    ) {
-        let mut jobs = match section::parse(&resulting(REPLICATION_CFG, backup, current, selection)) {
-            Ok(jobs) => jobs,
-            Err(error) => return warnings.push(not_held(REPLICATION_CFG, &error)),
-        };
-        let (active, before) =
-            (section::parse(&text(current, REPLICATION_CFG)).unwrap_or_default(), jobs.clone());
-        for job in jobs.iter_mut().filter(|job| !job.flag("disable", false)) {
-            if !active.iter().any(|own| own.name == job.name && own.settings == job.settings) {
-                self.replication.insert(job.name.clone(), job.get("disable").unwrap_or_default().to_owned());
-                job.set("disable", "1");
-            }
-        }
-        if jobs != before {
-            put(backup, REPLICATION_CFG, jobs.to_string());
-        }
-    }
-
     /// The files with their original values, and the settings that this activates. One that was changed or removed since stays so.
     pub(super) fn release(&self, current: &Snapshot) -> Result<(Vec<(String, String)>, Self)> {
         let (mut files, mut released) = (Vec::new(), Self::default());
@@ -250,34 +200,76 @@ impl Hold {
             }
             files.extend((!released.ha.is_empty()).then(|| (HA_RESOURCES.to_owned(), resources.print())));
         }
-        if !self.jobs.is_empty() {
-            let mut jobs =
-                section::parse(&text(current, JOBS_CFG)).map_err(|error| invalid(JOBS_CFG, &error))?;
-            for job in jobs.iter_mut().filter(|job| !job.flag("enabled", true)) {
-                if let Some(value) = self.jobs.get(&job.name) {
-                    job.set("enabled", value);
-                    released.jobs.insert(job.name.clone(), value.clone());
-                }
-            }
-            files.extend((!released.jobs.is_empty()).then(|| (JOBS_CFG.to_owned(), jobs.to_string())));
-        }
-        if !self.replication.is_empty() {
-            let mut jobs = section::parse(&text(current, REPLICATION_CFG))
-                .map_err(|error| invalid(REPLICATION_CFG, &error))?;
-            for job in jobs.iter_mut().filter(|job| job.flag("disable", false)) {
-                if let Some(value) = self.replication.get(&job.name) {
-                    job.set("disable", value);
-                    released.replication.insert(job.name.clone(), value.clone());
-                }
-            }
-            let file = (REPLICATION_CFG.to_owned(), jobs.to_string());
-            files.extend((!released.replication.is_empty()).then_some(file));
-        }
+        released.jobs = BACKUP_JOBS.release(&self.jobs, current, &mut files)?;
+        released.replication = REPLICATION_JOBS.release(&self.replication, current, &mut files)?;
         released.floating_address =
             self.floating_address.clone().filter(|held| held.replaces == text(current, ADDRESS));
         files
             .extend(released.floating_address.iter().map(|held| (ADDRESS.to_owned(), held.imported.clone())));
         Ok((files, released))
+    }
+}
+
+/// A file of jobs, and the flag that switches one of them off.
+struct Jobs {
+    path: &'static str,
+    key: &'static str,
+    /// The flag's value in a job that runs, which is also its default.
+    active: bool,
+}
+
+const BACKUP_JOBS: Jobs = Jobs { path: JOBS_CFG, key: "enabled", active: true };
+const REPLICATION_JOBS: Jobs = Jobs { path: REPLICATION_CFG, key: "disable", active: false };
+
+/// The original values of the flag, by job ID.
+type Flags = BTreeMap<String, String>;
+
+impl Jobs {
+    /// Switches off the jobs that the import adds or changes, and records their flags. Returns the IDs of those that keep running.
+    fn hold(
+        &self,
+        held: &mut Flags,
+        backup: &mut Snapshot,
+        current: &Snapshot,
+        selection: &Selection,
+        warnings: &mut Vec<String>,
+    ) -> Vec<String> {
+        let jobs = section::parse(&resulting(self.path, backup, current, selection));
+        let Ok(mut jobs) = jobs.inspect_err(|error| warnings.push(not_held(self.path, error))) else {
+            return Vec::new();
+        };
+        let (own, before) = (section::parse(&text(current, self.path)).unwrap_or_default(), jobs.clone());
+        let mut running = Vec::new();
+        for job in jobs.iter_mut().filter(|job| job.flag(self.key, self.active) == self.active) {
+            if own.iter().any(|own| own.name == job.name && own.settings == job.settings) {
+                running.push(job.name.clone());
+            } else {
+                held.insert(job.name.clone(), job.get(self.key).unwrap_or_default().to_owned());
+                job.set(self.key, if self.active { "0" } else { "1" });
+            }
+        }
+        if jobs != before {
+            put(backup, self.path, jobs.to_string());
+        }
+        running
+    }
+
+    /// Restores the flags of the `held` jobs that are still off, adds the changed file to `files`, and returns those flags.
+    fn release(&self, held: &Flags, current: &Snapshot, files: &mut Vec<(String, String)>) -> Result<Flags> {
+        let mut released = Flags::new();
+        if held.is_empty() {
+            return Ok(released);
+        }
+        let mut jobs =
+            section::parse(&text(current, self.path)).map_err(|error| invalid(self.path, &error))?;
+        for job in jobs.iter_mut().filter(|job| job.flag(self.key, self.active) != self.active) {
+            if let Some(value) = held.get(&job.name) {
+                job.set(self.key, value);
+                released.insert(job.name.clone(), value.clone());
+            }
+        }
+        files.extend((!released.is_empty()).then(|| (self.path.to_owned(), jobs.to_string())));
+        Ok(released)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use clusterd_base::blocking;
 use futures_util::TryStreamExt as _;
 use quorate_client::{ConfigStore, Transaction};
 use quorate_config_backup::paths::IMPORT_HOLD;
@@ -21,7 +22,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{
     apply::{self, Restore},
-    backup::{self, blocking},
+    backup,
     hold::Hold,
     identity,
     pending::Pending,

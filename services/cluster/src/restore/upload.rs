@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes};
+use clusterd_base::blocking;
 use nix::sys::statvfs::statvfs;
 use quorate_config_backup::{Snapshot, archive, database};
 use quorate_daemon::telemetry::chain;
@@ -15,7 +16,6 @@ use tokio::{fs, io::AsyncWriteExt as _, sync::mpsc};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Code;
 
-use super::backup::blocking;
 use crate::{
     error::{Error, Result},
     lifecycle::host_load,

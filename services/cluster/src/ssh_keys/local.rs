@@ -4,11 +4,11 @@ use std::{
     fs, io,
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
-    process::Command,
 };
 
 use quorate_daemon::atomic_file;
 use quorate_formats::ssh_keys::missing;
+use quorate_program::Program;
 use quorate_types::Reason;
 use tonic::Code;
 
@@ -50,24 +50,15 @@ pub(super) fn user_keys(root: &Path, node: &str, notes: &mut Vec<String>) -> Vec
     if !found.is_empty() || !root.join("root").is_dir() {
         return found;
     }
+    if let Err(error) = fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory) {
+        notes.push(format!("cannot generate an SSH key in {}: {error}", directory.display()));
+        return found;
+    }
     // Ed25519 is generated instantly; Proxmox VE's 4096-bit RSA would delay a join.
-    let generated = fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory).and_then(|()| {
-        let path = directory.join("id_ed25519");
-        let comment = format!("root@{node}");
-        Command::new("ssh-keygen")
-            .args(["-q", "-t", "ed25519", "-N", "", "-C", &comment, "-f"])
-            .arg(path)
-            .output()
-    });
-    match generated {
-        Ok(output) if output.status.success() => {}
-        Ok(output) => {
-            notes.push(format!("ssh-keygen: {}", String::from_utf8_lossy(&output.stderr).trim()));
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            tracing::debug!("ssh-keygen is not installed")
-        }
-        Err(error) => notes.push(format!("cannot generate an SSH key in {}: {error}", directory.display())),
+    let keygen = Program::new("ssh-keygen", "openssh-client").args(["-q", "-t", "ed25519", "-N", "", "-C"]);
+    match keygen.arg(format!("root@{node}")).arg("-f").arg(directory.join("id_ed25519")).run_blocking() {
+        Ok(_) | Err(quorate_program::Error::Missing(..)) => {}
+        Err(error) => notes.push(format!("ssh-keygen: {error}")),
     }
     keys(&directory, "id_")
 }

@@ -12,10 +12,7 @@ use quorate_task::Origin;
 use update_core::{Action, Facts, Job, Local, PATH, Record, State, Step, Updater};
 
 use super::{Updates, observe};
-use crate::{
-    daemons::WRITE,
-    error::{Error, Result},
-};
+use crate::{daemons::WRITE, error::Result};
 
 /// Intervals between rounds while nothing is written: in this node's turn, in another node's, and without an update.
 const OWN_TURN: Duration = Duration::from_millis(500);
@@ -115,8 +112,8 @@ impl Driver {
         if is_own_turn {
             if let Some(id) = record.job() {
                 let (jobs, offset) = (updates.jobs.clone(), record.output_offset);
-                let observed = tokio::task::spawn_blocking(move || jobs.observe(&id, offset)).await;
-                (local.job, local.output) = observed.map_err(|error| Error::internal(error.to_string()))?;
+                (local.job, local.output) =
+                    clusterd_base::blocking(move || jobs.observe(&id, offset)).await?;
                 needs_all = local.job == Job::NotStarted;
             }
             // After the job, which may create the file.

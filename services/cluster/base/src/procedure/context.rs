@@ -214,7 +214,7 @@ impl Context {
     /// Changes the record and writes it to the journal.
     pub(super) async fn update(&self, change: impl FnOnce(&mut Record)) -> Result<()> {
         self.0.record.send_modify(change);
-        // In a task of its own: if the caller is dropped, the write must still hold the lock until it completes.
+        // The write runs in a task of its own, because it must hold the lock until it completes, even if the caller is dropped.
         let this = self.clone();
         let write = tokio::spawn(async move {
             let _writing = this.0.writing.lock().await;

@@ -31,7 +31,7 @@ pub use self::{
     journal::Failure,
     runner::Runner,
     service::Procedures,
-    store::{Conf, ConfWrite, Store},
+    store::{ConfWrite, Store},
 };
 pub use quorate_proto::cluster::v1::procedure_event::Level;
 

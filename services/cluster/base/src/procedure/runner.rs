@@ -36,7 +36,7 @@ pub struct Runner(Arc<Shared>);
 struct Shared {
     journal: Journal,
     cluster: ClusterIdentity,
-    /// Oldest first.
+    /// The running and the finished procedures, oldest first.
     procedures: Mutex<Vec<Context>>,
     /// A journal file that this release cannot read. It might hold any lock, so nothing may start.
     newer: Option<Newer>,
@@ -110,7 +110,8 @@ impl Runner {
     ) -> Result<String> {
         let context = self.register(&procedure, user)?;
         let runner = self.clone();
-        // Detached, so that a caller that disconnects now cannot leave the locks held by a procedure that never runs.
+        // The launch is detached, so that a caller that disconnects now cannot leave the locks held by a procedure that never
+        // runs.
         let launched = tokio::spawn(
             async move {
                 let journal = &runner.0.journal;
@@ -273,7 +274,8 @@ impl Runner {
         self.procedures().iter().find(|context| context.id() == id).cloned().ok_or_else(|| not_found(id))
     }
 
-    /// Newest first. A procedure is listed only once it is journaled, so that a listed one survives a crash.
+    /// Lists the procedures, newest first. A procedure is listed only once it is journaled, so that a listed one survives a
+    /// crash.
     pub(super) fn all(&self) -> Vec<Context> {
         self.procedures().iter().rev().filter(|context| !context.is_starting()).cloned().collect()
     }

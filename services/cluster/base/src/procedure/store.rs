@@ -13,6 +13,7 @@ use tonic::{Code, Request};
 use super::Context;
 use crate::{
     COROSYNC_CONF,
+    conf::CurrentConf,
     error::{Error, Result},
 };
 
@@ -28,17 +29,6 @@ pub struct Store {
     /// Absent if only a client was given.
     root: Option<Root>,
     user: String,
-}
-
-/// The cluster's `corosync.conf`.
-#[derive(Debug)]
-pub struct Conf {
-    /// The file's version in the config store.
-    pub version: u64,
-    /// The syntax tree, for editing.
-    pub tree: Tree,
-    /// The validated settings.
-    pub conf: ClusterConf,
 }
 
 /// A compare-and-swap of `corosync.conf`. It is journaled before it is sent, and is safe to repeat.
@@ -114,14 +104,14 @@ impl Store {
     ///
     /// # Errors
     /// configd's; `NOT_CLUSTERED`; `INVALID_PARAMETERS` if the file is invalid.
-    pub async fn conf(&self) -> Result<Conf> {
+    pub async fn conf(&self) -> Result<CurrentConf> {
         let file = self.read(COROSYNC_CONF).await?.ok_or_else(not_clustered)?;
         let invalid = |error: &dyn std::fmt::Display| {
             Error::invalid_parameters(vec![format!("{COROSYNC_CONF}: {error}")])
         };
         let tree = Tree::parse(&file.text()).map_err(|error| invalid(&error))?;
         let conf = ClusterConf::from_tree(&tree).map_err(|error| invalid(&error))?;
-        Ok(Conf { version: file.version, tree, conf })
+        Ok(CurrentConf { file_version: file.version, tree, conf })
     }
 
     /// [`crate::copies::require_same`], after a check for quorum.

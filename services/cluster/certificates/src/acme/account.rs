@@ -238,7 +238,7 @@ pub(super) async fn deactivate(node: &NodeAccess, name: &str, force: bool) -> Re
     store(node).transact(transaction).await.map(drop)
 }
 
-/// Fails without quorum, before anything changes at the server.
+/// Reads an account for a change. This fails without quorum, before anything has changed at the server.
 async fn read_for_change(node: &NodeAccess, name: &str) -> Result<File> {
     node.store.get_linearizable(&path(name)?).await?;
     read(node, name).await

@@ -54,7 +54,7 @@ pub(super) async fn cancellable<T>(node: &NodeAccess, work: impl Future<Output =
     }
 }
 
-/// Lists in `records` every TXT record that may exist afterwards.
+/// Obtains a certificate from the server, and lists in `records` every TXT record that may exist afterwards.
 async fn obtain<'a>(
     node: &NodeAccess,
     plan: &'a Plan,

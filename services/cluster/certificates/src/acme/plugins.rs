@@ -2,8 +2,9 @@
 
 use clusterd_base::{
     NodeAccess,
-    error::{Error, Result, retry_conflicts},
+    error::{Error, Result},
     files::digest,
+    retry,
 };
 use quorate_client::File;
 use quorate_formats::{
@@ -41,7 +42,7 @@ impl Plugins {
         Ok(Self { sections, version })
     }
 
-    /// A hash of the content would let a reader test guesses of the data.
+    /// The digest of the file's version. A hash of its content would let a reader test guesses of a plugin's data.
     fn digest(&self) -> String {
         digest(&self.version.to_string())
     }
@@ -123,7 +124,7 @@ impl Plugins {
 /// Changes the file by compare-and-swap.
 pub(super) async fn edit<T>(node: &NodeAccess, change: impl Fn(&mut Plugins) -> Result<T>) -> Result<T> {
     let store = store(node);
-    retry_conflicts(|| async {
+    retry::on_conflict(|| async {
         let mut plugins = Plugins::parse(store.read(PLUGINS_CFG).await?)?;
         let result = change(&mut plugins)?;
         node.store.ensure_dir(account::DIRECTORY).await?;

@@ -24,7 +24,7 @@ pub(super) struct Record {
     /// Unix time of the order.
     ordered: u64,
     pub(super) account: String,
-    /// Only for the floating address; empty for the built-in plugin.
+    /// The plugin of the floating address's order. It is empty for the built-in plugin, and for a node's own certificate.
     pub(super) plugin: String,
 }
 

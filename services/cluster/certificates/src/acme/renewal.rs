@@ -32,7 +32,7 @@ impl Acme {
     async fn maintain(&self, slot: Slot) {
         let node = &self.node;
         let mut changes = node.store.watch([record::path(node, slot)]);
-        // Also in memory, so that the backoff holds on a full disk.
+        // The failures are also kept in memory, so that the backoff holds on a full disk.
         let mut failures = stored_failures(node, slot);
         while !node.shutdown.is_cancelled() {
             // The findings report what cannot be read.
@@ -46,7 +46,7 @@ impl Acme {
         }
     }
 
-    /// Returns the seconds until the next check.
+    /// Renews the certificate if it is due, and returns the seconds until the next check.
     async fn renew_if_due(&self, slot: Slot, failures: &mut Failures) -> Result<u64> {
         let (node, _guard) = (&self.node, self.lock.lock().await);
         let state = SlotState::read(node, slot).await?;

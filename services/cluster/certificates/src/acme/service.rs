@@ -180,7 +180,7 @@ impl AcmeService for Acme {
         &self,
         request: Request<api::OrderAcmeCertificateRequest>,
     ) -> Reply<api::OrderAcmeCertificateResponse> {
-        // Tracked, so that a shutdown waits for the removal of the TXT records.
+        // The order is tracked, so that a shutdown waits for the removal of the TXT records.
         self.tasks.track_future(self.order(request.into_inner())).await?;
         Ok(Response::new(api::OrderAcmeCertificateResponse {}))
     }
@@ -201,7 +201,7 @@ struct LongMethods;
 impl Methods for LongMethods {
     fn style(&self, method: &str) -> Option<Style> {
         match method.strip_prefix("AcmeService/")? {
-            // Cancelling a forwarded order reaches the holder that way.
+            // A forwarded order is cancelled by dropping the call, so the holder's task must end with its caller.
             "OrderAcmeCertificate" => Some(Style::CancelledWithCaller),
             "RevokeAcmeCertificate"
             | "RegisterAcmeAccount"

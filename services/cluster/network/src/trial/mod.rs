@@ -34,7 +34,7 @@ use quorate_state::Format;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
 
-/// From the first change to the rollback. That leaves 15 s of a minute for the rollback itself.
+/// The time from the first change to the rollback. That leaves 15 s of a minute for the rollback itself.
 pub(super) const WINDOW: Duration = Duration::from_secs(45);
 /// How long a trial goes on without proof that it is [harmless](super::outage): two rounds of probes that time out.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(8);
@@ -61,13 +61,13 @@ pub(super) struct Trial {
 pub(super) struct Plan {
     pub(super) old: String,
     pub(super) new: String,
-    /// Since the boot.
+    /// The time since the boot at which the trial is rolled back.
     pub(super) deadline: Duration,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Renewal {
-    /// Since the boot.
+    /// The time since the boot at which the trial ends early, unless it is renewed.
     until: Duration,
 }
 
@@ -132,7 +132,7 @@ impl Trial {
     }
 
     pub(super) fn remove(&self) {
-        // First, so that a late process does not take the remains for a new trial.
+        // The plan is removed first, so that a late process does not take the remains for a new trial.
         let _ = fs::remove_file(self.directory.join("plan"));
         let _ = fs::remove_dir_all(&self.directory);
     }
@@ -144,7 +144,7 @@ impl Trial {
         }
     }
 
-    /// The first verdict stands.
+    /// Records the verdict, unless there already is one.
     pub(super) fn decide(&self, verdict: &Verdict) {
         if !self.has("verdict")
             && let Err(error) = self.write("verdict", verdict)

@@ -47,7 +47,7 @@ pub(super) async fn run(trial: &Trial) -> io::Result<()> {
     fs::write(trial.directory.join("lock"), std::process::id().to_string())?;
     let (is_repeated, has_ended) = (trial.has("before"), trial.has("outcome"));
     let Some(plan) = trial.read::<Plan>("plan").filter(|_| !has_ended) else { return Ok(()) };
-    // Holds the starts of guests even if clusterd dies. A rollback goes on without it.
+    // This announcement holds the starts of guests even if clusterd dies. A rollback proceeds even if it cannot be made.
     let announcement = announce(&trial.root, Side::Trial, &format!("{}-process", trial.id));
     let (old, new) = (pending::parse(&trial.root, &plan.old), pending::parse(&trial.root, &plan.new));
     let before = if is_repeated {
@@ -142,7 +142,7 @@ impl Process<'_> {
         let change = Change::new(&self.old, &self.new);
         // ifupdown2 removes only what it has recorded, which excludes the work of ifupdown and interfaces without `auto`.
         if change.removes_interfaces() || !below(&self.trial.root, "run/network/ifstatelock").exists() {
-            // The change may be the fix for an error of the old file.
+            // An error of this reload is ignored, because the change may be the fix for the old file.
             let _ =
                 timeout(WINDOW / 2, reload(self.trial, &self.old, &self.old, &self.before, &mut Vec::new()))
                     .await;
@@ -159,7 +159,7 @@ impl Process<'_> {
 
     fn save(&self) -> io::Result<()> {
         let path = fs::canonicalize(below(&self.trial.root, PATH))?;
-        // The usual temporary name is that of the pending file.
+        // The usual name of a temporary file would collide with the pending file.
         let temporary = path.with_file_name(".interfaces.saved");
         AtomicWrite::new()
             .exact_mode(fs::metadata(&path)?.permissions().mode() & 0o777)
@@ -180,7 +180,7 @@ impl Process<'_> {
         }
         execute(change.obstacles(&now), &mut self.warnings).await;
         if self.trial.has("active") {
-            // Any change of a guest port since then is intended.
+            // A guest port that has changed since the trial began was changed on purpose.
             if let Some(now) = self.snapshot().await {
                 self.before.links.retain(|_, link| !link.is_guest_port());
                 self.before.links.extend(now.links.into_iter().filter(|(_, link)| link.is_guest_port()));
@@ -220,7 +220,7 @@ impl Process<'_> {
         for _ in 0..3 {
             let now = Snapshot::take().await?;
             for name in change.without_ipv6(&self.before, &now) {
-                // If this fails, so does the restoration of its addresses.
+                // The error is ignored here, because restoring the link's addresses then fails and reports it.
                 let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "0");
             }
             let commands =

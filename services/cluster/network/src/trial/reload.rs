@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{below, kernel::Snapshot, managers};
 
-/// Its arguments are pairs of a copy and its mount point, and the program.
+/// The script's arguments are pairs of a copy and its mount point, and the program.
 const SCRIPT: &str = r#"while [ $# -gt 1 ]; do mount -n --bind "$1" "$2"; shift 2; done; exec "$1" -a"#;
 /// The exit status while another ifupdown2 runs.
 const BUSY: i32 = 89;
@@ -58,7 +58,7 @@ pub(super) fn kill(trial: &Trial) {
     let Some(pid) = fs::read_to_string(&path).ok().and_then(|pid| pid.trim().parse::<i32>().ok()) else {
         return;
     };
-    // The ID may have been reused.
+    // Another process may have got this ID since, so its command line is checked.
     if fs::read(format!("/proc/{pid}/cmdline"))
         .is_ok_and(|line| String::from_utf8_lossy(&line).contains("ifreload"))
     {
@@ -90,7 +90,7 @@ async fn run(
         command.arg(trial.write_bytes(&format!("copy-{number}"), text.as_bytes())?).arg(below(root, path));
     }
     command.arg(managers::program(root, "ifreload").ok_or(io::ErrorKind::NotFound)?);
-    // Not a pipe, which a DHCP client would keep open.
+    // The output goes to a file, because a DHCP client would keep a pipe open.
     let output = File::options().append(true).open(&log)?;
     command.env("PYTHONUTF8", "1").stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
     let mut child = command.process_group(0).spawn()?;
@@ -144,7 +144,7 @@ fn replacement(line: &str) -> Option<String> {
     }
 }
 
-/// Line numbers are preserved.
+/// Applies the replacements to a file, and preserves its line numbers.
 fn adapted(text: &str) -> String {
     text.lines().map(|line| replacement(line).unwrap_or_else(|| line.to_owned()) + "\n").collect()
 }

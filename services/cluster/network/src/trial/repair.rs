@@ -10,7 +10,7 @@ use crate::kernel::{Address, Link, Route, Snapshot};
 pub(super) struct Change {
     from: BTreeMap<String, Interface>,
     to: BTreeMap<String, Interface>,
-    /// The links that either mentions. All others belong to guests or other programs.
+    /// The links that either configuration mentions. All others belong to guests or other programs.
     names: BTreeSet<String>,
 }
 
@@ -36,7 +36,7 @@ impl Change {
             };
             route.gateway.is_some() && interfaces.get(&route.dev).is_some_and(is_gateway)
         };
-        // The floating address can keep a route on a new port alive, where it blocks that of DHCP.
+        // The floating address can keep a route on a new port alive, where it blocks the route from DHCP.
         let is_on_port = |route: &Route| self.to.values().flat_map(ports).any(|port| port == route.dev);
         let routes = now
             .default_routes()

@@ -251,10 +251,9 @@ impl Rename {
 
     /// configd may have published the local file already, or another member may have changed the store's in the meantime.
     async fn publish_conf(&self, node: &LocalNode, store: &Store) -> Result<u64> {
-        let stored = store.conf().await?;
-        let (file_version, found) = (stored.version, stored.conf.totem.config_version);
+        let current = store.conf().await?;
+        let (file_version, found) = (current.file_version, current.conf.totem.config_version);
         let local = conf::local(node, "cannot publish the new name")?.1.conf.totem.config_version;
-        let current = CurrentConf { file_version, tree: stored.tree, conf: stored.conf };
         let Some((text, version)) = self.renamed(current, local)? else { return Ok(found) };
         store.put(COROSYNC_CONF, text, file_version).await.map(|()| version)
     }
