@@ -18,8 +18,11 @@ use guestd_container::host_mount;
 use guestd_fencing::HaState;
 use guestd_registry::{GuestLock, LoadedConfig, MOUNT_LOCK, Write, WriteAccess};
 use guestd_replication::guard;
-use quorate_daemon::network_interlock::Announcement;
-use quorate_types::{GuestKind, Vmid};
+use quorate_daemon::{network_interlock::Announcement, status};
+use quorate_formats::guest::creation::{self, Creation};
+use quorate_task::SeenGuests;
+use quorate_types::{GuestKind, Reason, Vmid};
+use tonic::Code;
 
 pub(crate) use guest_core::admission::{Caller, Intent, check_config};
 
@@ -175,12 +178,33 @@ impl<'a> Request<'a> {
             true => self.guests.load_latest_config(self.vmid).await?,
             false => self.guests.load_config(self.vmid).await?,
         };
+        self.check_incarnation().await?;
         match self.kind {
             Some(kind) if kind != loaded.kind => {
                 Err(RegistryError::WrongGuestType { vmid: self.vmid.get(), is: loaded.kind }.into())
             }
             _ => Ok(loaded),
         }
+    }
+
+    /// Rejects a request for an earlier guest with this VMID. The gateway has checked that, but the request may have waited for
+    /// the guest lock since. The cleanup after a request is not held up.
+    async fn check_incarnation(&self) -> Result<(), Error> {
+        let vmid = self.vmid;
+        let Some(seen) = SeenGuests::current().incarnation(vmid).filter(|_| self.caller != Caller::Recovery)
+        else {
+            return Ok(());
+        };
+        let record = self.guests.store.get(&creation::path(vmid)).await?;
+        // As in the gateway, an unreadable record counts as none.
+        let record = record.and_then(|file| Creation::parse(vmid, &file.content).ok());
+        if record.unwrap_or_default().incarnation() == seen {
+            return Ok(());
+        }
+        let message = format!(
+            "guest {vmid} has been deleted or replaced in the meantime, so nothing was changed; check the current list of guests"
+        );
+        Err(status::error(Code::Aborted, Reason::GuestReplaced, message, [("vmid", vmid.to_string())]).into())
     }
 
     async fn ha(&mut self) -> Result<HaState, Error> {

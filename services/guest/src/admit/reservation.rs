@@ -118,6 +118,8 @@ impl<'a> Reservation<'a> {
         if !self.is_continued {
             creation::record(guests, self.vmid, since_epoch(), &mut others).await?;
         }
+        // The rest of this request, such as a start, is meant for the new guest.
+        quorate_task::SeenGuests::current().forget(self.vmid);
         let next = operation.record().committed(config, replaced);
         let commit = access.replace(placeholder, config).with(others).recording(operation, next);
         write(guests, commit.permissions(Permissions::Join(self.pool))).await

@@ -99,3 +99,28 @@ async fn saving_an_unchanged_configuration_keeps_the_form_of_its_file() {
     guest.save_with(quorate_client::Transaction::default()).await.unwrap();
     assert_eq!(configd.text(HERE).unwrap(), TEXT);
 }
+
+#[tokio::test]
+async fn a_request_does_not_reach_a_guest_that_was_replaced_unless_it_has_replaced_that_guest_itself() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    configd.put(HERE, "memory: 16\n");
+    let seen = || {
+        let mut metadata = tonic::metadata::MetadataMap::new();
+        metadata.insert(SeenGuests::HEADER, "100/0".parse().unwrap());
+        SeenGuests::of(&metadata.into_headers())
+    };
+    let configure = async || admit(&guests, vmid(), Intent::Configure, Caller::USER).await.map(drop);
+
+    let restore = async {
+        let operation = guests.volumes.journal.begin(vmid());
+        let reservation = Reservation::new(&guests, &operation, GuestKind::Vm, true, "").await.unwrap();
+        let config = quorate_formats::guest::VmConfig::parse(b"memory: 32\n").unwrap();
+        reservation.commit(&config, &[]).await.unwrap();
+        configure().await
+    };
+    seen().scope(Box::pin(restore)).await.unwrap();
+
+    let stale = seen().scope(async { quorate_task::inherit(configure()).await }).await;
+    assert!(status::has_reason(&stale.unwrap_err().into(), Reason::GuestReplaced));
+}

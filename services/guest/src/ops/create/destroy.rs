@@ -114,7 +114,7 @@ pub(crate) async fn stop_for_destroy(
     guests.volumes.check_no_overlays(&volumes).await?;
     match stop::stop(guests, vmid, caller).await {
         Err(Error::HaManaged(_)) if purge => {
-            stop_through_ha(guests, vmid, Duration::ZERO, true, caller.skips_lock()).await
+            stop_through_ha(guests, vmid, Duration::ZERO, true, caller).await
         }
         stopped => stopped,
     }

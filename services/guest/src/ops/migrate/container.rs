@@ -19,7 +19,7 @@ use quorate_formats::guest::{
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
 use quorate_types::{GuestKind, Vmid};
 
-use super::ID;
+use super::{ID, volumes::with_sizes};
 use crate::{
     admit::Admitted,
     error::{Error, VolumeError},
@@ -89,16 +89,8 @@ async fn container_volumes(
         }
         if volumes.iter().all(|known| known.volume_id != info.volume_id) {
             // Not `read_only`: an image that the container only reads has to move all the same.
-            volumes.push(GuestVolume {
-                key: reference.label(),
-                volume_id: info.volume_id,
-                virtual_bytes: info.virtual_bytes,
-                file_bytes: info.file_bytes,
-                allocated_bytes: info.allocated_bytes,
-                format: info.format,
-                shared: is_shared,
-                ..GuestVolume::default()
-            });
+            let named = GuestVolume { key: reference.label(), shared: is_shared, ..GuestVolume::default() };
+            volumes.push(with_sizes(named, info));
         }
     }
     Ok((volumes, obstacles))

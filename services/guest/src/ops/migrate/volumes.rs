@@ -7,7 +7,7 @@ use quorate_formats::guest::{
     VmConfig, VolumeId, drive,
     references::{self, Reference, Target},
 };
-use quorate_proto::guest::v1::{GuestVolume, VolumeTransfer};
+use quorate_proto::guest::v1::{GuestVolume, Volume, VolumeTransfer};
 use quorate_types::Vmid;
 
 use crate::{
@@ -27,17 +27,15 @@ pub(super) async fn guest_volumes(guests: &Guests, config: &VmConfig) -> Result<
             Err(VolumeError::VolumeUnknown(_)) if volume.is_cloudinit() => continue,
             info => info?,
         };
-        volumes.push(GuestVolume {
-            volume_id: info.volume_id,
-            virtual_bytes: info.virtual_bytes,
-            file_bytes: info.file_bytes,
-            allocated_bytes: info.allocated_bytes,
-            format: info.format,
-            shared: info.shared || named.shared,
-            ..named
-        });
+        volumes.push(GuestVolume { shared: info.shared || named.shared, ..with_sizes(named, info) });
     }
     Ok(volumes)
+}
+
+/// Adds what the storage reports of a volume.
+pub(super) fn with_sizes(named: GuestVolume, info: Volume) -> GuestVolume {
+    let Volume { volume_id, virtual_bytes, file_bytes, allocated_bytes, format, .. } = info;
+    GuestVolume { volume_id, virtual_bytes, file_bytes, allocated_bytes, format, ..named }
 }
 
 /// An obstacle for each volume that would be deleted here after its copy, and that another guest owns or names, or whose

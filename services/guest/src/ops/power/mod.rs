@@ -68,7 +68,7 @@ pub(crate) async fn start(
             return Ok(api::StartResponse { queued_for_ha: true, ..Default::default() });
         }
         Err(Error::HaManaged(_)) if hand_to_ha || is_restart => {
-            start_through_ha(guests, vmid, skip_lock).await?;
+            start_through_ha(guests, vmid, Caller::user(skip_lock)).await?;
             // HA may have chosen another node.
             return Ok(api::StartResponse {
                 status: guests.status(vmid).await.ok(),
@@ -103,14 +103,14 @@ pub(crate) async fn shut_down(
     if skip_lock {
         guests.tasks.note_stop(vmid);
     }
-    let forced = match stop::shut_down(guests, vmid, timeout, force_stop, Caller::of(for_ha, skip_lock)).await
-    {
+    let caller = Caller::of(for_ha, skip_lock);
+    let forced = match stop::shut_down(guests, vmid, timeout, force_stop, caller).await {
         Err(Error::HaManaged(_)) if request.queue_for_ha => {
             queue_for_ha(guests, vmid, RequestedState::Stopped).await?;
             return Ok(api::ShutdownResponse { queued_for_ha: true, ..Default::default() });
         }
         Err(Error::HaManaged(_)) if hand_to_ha => {
-            stop_through_ha(guests, vmid, timeout, force_stop, skip_lock).await?
+            stop_through_ha(guests, vmid, timeout, force_stop, caller).await?
         }
         forced => forced?,
     };
@@ -123,14 +123,15 @@ pub(crate) async fn stop(
     vmid: Vmid,
     request: api::StopRequest,
 ) -> Result<api::StopResponse, Error> {
-    let was_running = match stop::stop(guests, vmid, Caller::of(request.for_ha, request.skip_lock)).await {
+    let caller = Caller::of(request.for_ha, request.skip_lock);
+    let was_running = match stop::stop(guests, vmid, caller).await {
         Err(Error::HaManaged(_)) if request.queue_for_ha => {
             queue_for_ha(guests, vmid, RequestedState::Stopped).await?;
             return Ok(api::StopResponse { queued_for_ha: true, ..Default::default() });
         }
         Err(Error::HaManaged(_)) if request.hand_to_ha => {
             let was_running = guests.is_running(vmid);
-            stop_through_ha(guests, vmid, Duration::ZERO, true, request.skip_lock).await?;
+            stop_through_ha(guests, vmid, Duration::ZERO, true, caller).await?;
             was_running
         }
         was_running => was_running?,

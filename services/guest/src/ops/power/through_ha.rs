@@ -27,8 +27,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns once the guest runs here, or HA has started it on another node.
-pub(crate) async fn start_through_ha(guests: &Guests, vmid: Vmid, skip_lock: bool) -> Result<(), Error> {
-    request_state(guests, vmid, RequestedState::Started, skip_lock).await?;
+pub(crate) async fn start_through_ha(guests: &Guests, vmid: Vmid, caller: Caller) -> Result<(), Error> {
+    request_state(guests, vmid, RequestedState::Started, caller).await?;
     let limit = Instant::now() + START_TIMEOUT;
     loop {
         // A start holds the lock until the guest runs.
@@ -56,9 +56,9 @@ pub(crate) async fn stop_through_ha(
     vmid: Vmid,
     timeout: Duration,
     force: bool,
-    skip_lock: bool,
+    caller: Caller,
 ) -> Result<bool, Error> {
-    request_state(guests, vmid, RequestedState::Stopped, skip_lock).await?;
+    request_state(guests, vmid, RequestedState::Stopped, caller).await?;
     // Until the manager has seen the request, the agent would restart a killed guest.
     wait_for_manager(guests, vmid).await?;
     // Longer than any shutdown, and safe to add to an instant.
@@ -66,7 +66,7 @@ pub(crate) async fn stop_through_ha(
     while guests.is_running(vmid) && pause_until(vmid, limit).await? {}
     match (guests.is_running(vmid), force) {
         (false, _) => Ok(false),
-        (true, true) => stop::stop(guests, vmid, Caller::of(true, skip_lock)).await,
+        (true, true) => stop::stop(guests, vmid, Caller::of(true, caller.skips_lock())).await,
         (true, false) => Err(HostError::ShutdownTimeout { vmid: vmid.get(), timeout }.into()),
     }
 }
@@ -110,11 +110,11 @@ async fn request_state(
     guests: &Guests,
     vmid: Vmid,
     state: RequestedState,
-    skip_lock: bool,
+    caller: Caller,
 ) -> Result<(), Error> {
     let intent =
         if state == RequestedState::Started { Intent::Start { has_run: false } } else { Intent::Stop };
-    check_config(vmid, &guests.load_config(vmid).await?.config, intent, Caller::user(skip_lock))?;
+    check_config(vmid, &guests.load_config(vmid).await?.config, intent, caller)?;
     guests.fencing.check_ha_armed(vmid).await?;
     Ok(write_state(guests, vmid, state, MANAGER_TIMEOUT).await?)
 }
