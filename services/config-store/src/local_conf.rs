@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use config_store_core::{
-    COROSYNC_CONF, ConfigPath,
+    COROSYNC_CONF,
     conf_change::{ConfCopy, ConfId, ListedNode, LocalCopy},
 };
 use corosync_conf::{ClusterConf, DEVICE_CREDENTIALS_PATH, RING_KEY_PATH, RingKey, Tree};
@@ -285,9 +285,8 @@ impl StoredConf {
 
     /// Parses the file only if it differs from `known`.
     pub(crate) fn reread(tree: &config_store_core::Tree, known: Option<&ConfFile>) -> Option<Self> {
-        let entry = |path: &str| tree.get(&path.parse::<ConfigPath>().ok()?);
-        let content = |path: &str| entry(path).map(|entry| entry.content().clone());
-        let conf = entry(COROSYNC_CONF)?;
+        let content = |path: &str| tree.lookup(path).map(|entry| entry.content().clone());
+        let conf = tree.lookup(COROSYNC_CONF)?;
         Some(Self {
             file: ConfFile::parse_or_reuse(conf.content(), known).ok()?,
             version: conf.head().version,

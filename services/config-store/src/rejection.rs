@@ -67,20 +67,18 @@ fn not_quorate(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> String {
     if shortfall.without_replica.is_empty() {
         return "the configuration is read-only until this node's replica has joined the others".to_owned();
     }
-    let silent: Vec<_> = shortfall.without_replica.iter().map(|node| name(node.get(), votes)).collect();
     format!(
         "the ring is quorate, but the running replicas have {} of {} votes, {} are needed; configd is missing on {}",
         shortfall.votes_present,
         shortfall.expected_votes,
         shortfall.votes_needed,
-        silent.join(", ")
+        names(&shortfall.without_replica, Some(votes)).join(", ")
     )
 }
 
 /// Members rejoined with an empty store, and offline nodes may have the only copy of writes that they had acknowledged.
 fn lost_store(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
-    let names =
-        |nodes: &[NodeId]| -> Vec<String> { nodes.iter().map(|node| name(node.get(), votes)).collect() };
+    let names = |nodes: &[NodeId]| names(nodes, Some(votes));
     let offline =
         if shortfall.absent.is_empty() { "a backup".to_owned() } else { names(&shortfall.absent).join(", ") };
     format!(
@@ -93,8 +91,7 @@ fn lost_store(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
 
 /// A QDevice, `last_man_standing` or `auto_tie_breaker` made a quorum of nodes that may not have every acknowledged write.
 fn too_few_previous_members(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
-    let names: Vec<String> = shortfall.awaited_nodes.iter().map(|node| name(node.get(), votes)).collect();
-    let names = names.join(", ");
+    let names = names(&shortfall.awaited_nodes, Some(votes)).join(", ");
     format!(
         "the configuration is read-only: too few members of the last writing quorum are online, and acknowledged \
          writes may exist only on {names}; start those nodes or their configd, or run 'pvecm expected {}' to continue with the \
@@ -104,9 +101,14 @@ fn too_few_previous_members(shortfall: &Shortfall, votes: &QuorumStatus) -> Stri
     )
 }
 
-fn name(node: u32, votes: &QuorumStatus) -> String {
-    let known = votes.nodes.iter().find(|known| known.node_id == node).filter(|known| !known.name.is_empty());
-    known.map_or_else(|| format!("node {node}"), |known| known.name.clone())
+fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>, votes: Option<&QuorumStatus>) -> Vec<String> {
+    let name = |node: &NodeId| {
+        let known = votes.and_then(|votes| votes.nodes.iter().find(|known| known.node_id == node.get()));
+        known
+            .filter(|known| !known.name.is_empty())
+            .map_or_else(|| format!("node {node}"), |it| it.name.clone())
+    };
+    nodes.into_iter().map(name).collect()
 }
 
 fn quorum_metadata(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> Vec<(&'static str, String)> {
@@ -118,21 +120,12 @@ fn quorum_metadata(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> Vec<(
         }
         _ => (shortfall.votes_present, shortfall.votes_needed, shortfall.expected_votes),
     };
-    let missing: Vec<_> = votes
-        .map(|votes| {
-            shortfall
-                .absent
-                .iter()
-                .chain(&shortfall.without_replica)
-                .map(|node| name(node.get(), votes))
-                .collect()
-        })
-        .unwrap_or_default();
+    let missing = shortfall.absent.iter().chain(&shortfall.without_replica).filter(|_| votes.is_some());
     vec![
         ("votes_present", present.to_string()),
         ("votes_needed", needed.to_string()),
         ("votes_expected", expected.to_string()),
-        ("missing", missing.join(",")),
+        ("missing", names(missing, votes).join(",")),
     ]
 }
 
@@ -153,8 +146,7 @@ pub(crate) fn state_reason(replica: &Replica, votes: Option<&QuorumStatus>, stor
 
 /// A node between incompatible versions, usually after an upgrade of this node or of the others.
 fn incompatible(replica: &Replica, votes: Option<&QuorumStatus>) -> String {
-    let named = |node: u32| votes.map_or_else(|| format!("node {node}"), |votes| name(node, votes));
-    let names: Vec<String> = replica.incompatible().keys().map(|node| named(node.get())).collect();
+    let names = names(replica.incompatible().keys(), votes);
     format!(
         "this node and {} run incompatible versions and cannot synchronize; install the same version on all nodes \
          ('pvecm doctor' lists the versions)",
@@ -164,8 +156,7 @@ fn incompatible(replica: &Replica, votes: Option<&QuorumStatus>) -> String {
 
 /// Names the members that are too old to synchronize with this release.
 fn outdated(replica: &Replica, votes: Option<&QuorumStatus>) -> String {
-    let named = |node: u32| votes.map_or_else(|| format!("node {node}"), |votes| name(node, votes));
-    let names: Vec<String> = replica.outdated().iter().map(|node| named(node.get())).collect();
+    let names = names(replica.outdated(), votes);
     format!(
         "{}: rejected, because this release cannot synchronize with 0.2.0 or earlier; install 0.2.1 there first",
         names.join(", ")
@@ -177,8 +168,7 @@ pub(crate) fn level_note(replica: &Replica, votes: Option<&QuorumStatus>) -> Str
     if !replica.outdated().is_empty() {
         return outdated(replica, votes);
     }
-    let named = |node: u32| votes.map_or_else(|| format!("node {node}"), |votes| name(node, votes));
-    let names: Vec<String> = replica.level_holdouts().iter().map(|node| named(node.get())).collect();
+    let names = names(&replica.level_holdouts(), votes);
     if names.is_empty() {
         return String::new();
     }
