@@ -177,6 +177,12 @@ impl From<quorate_client::Error> for Error {
 }
 
 impl Error {
+    /// A deadline of the command itself has passed. Its reason distinguishes it from a gateway that is silent.
+    #[must_use]
+    pub fn timed_out(message: String) -> Self {
+        quorate_daemon::status::plain(Code::DeadlineExceeded, Reason::DeadlineExceeded, message).into()
+    }
+
     /// One invalid parameter.
     pub fn invalid(problem: impl Into<String>) -> Self {
         Self::Parameters(vec![problem.into()])

@@ -3,15 +3,12 @@
 mod credentials;
 
 use clap::ArgAction;
-use quorate_daemon::{
-    client::deadline,
-    status::{self, has_reason},
-};
+use quorate_daemon::{client::deadline, status::has_reason};
 use quorate_pki::fingerprint::Fingerprint;
 use quorate_proto::gateway::v1::{JoinClusterRequest, JoinClusterResponse};
 use quorate_types::Reason;
 use serde::Serialize;
-use tonic::{Code, Request};
+use tonic::Request;
 
 use super::links::{LinkOptions, Links};
 use crate::{
@@ -158,8 +155,7 @@ async fn join_in_time(
     let within = client.timeout_or(TIMEOUT);
     let joining = join(client, deadline(request, within), out);
     let message = format!("the join did not complete within {} s", within.as_secs_f32());
-    let expired = |_| status::plain(Code::DeadlineExceeded, Reason::DeadlineExceeded, message);
-    tokio::time::timeout(within, joining).await.map_err(expired)?
+    tokio::time::timeout(within, joining).await.map_err(|_| Error::timed_out(message))?
 }
 
 /// Prints the steps of the join, and the path of the backup that it made.

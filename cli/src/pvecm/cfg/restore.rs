@@ -13,7 +13,6 @@ use quorate_proto::cluster::v1::{
     restore_service_client::RestoreServiceClient,
 };
 use tokio::sync::Notify;
-use tonic::Status;
 
 use super::{backup::SNAPSHOT_TIMEOUT, upload::Upload};
 use crate::{
@@ -146,7 +145,7 @@ async fn apply(plan_id: String, client: &Client) -> Result<RestoreResult, Error>
             () = progress.notified() => {}
             () = tokio::time::sleep(timeout) => {
                 let message = format!("the restore made no progress within --timeout; procedure {id} continues");
-                return Err(Status::deadline_exceeded(message).into());
+                return Err(Error::timed_out(message));
             }
         }
     }

@@ -16,7 +16,6 @@ use quorate_proto::cluster::v1::{
 use quorate_types::Reason;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
 use super::{backup::SNAPSHOT_TIMEOUT, plan::Plan};
 use crate::{client::Client, error::Error, output::printable};
@@ -47,7 +46,7 @@ impl Upload {
                 return unusable(format, &path, error.into());
             }
             tokio::time::sleep(client.timeout_or(SNAPSHOT_TIMEOUT)).await;
-            Status::deadline_exceeded("clusterd did not return the restore plan in time").into()
+            Error::timed_out("clusterd did not return the restore plan in time".to_owned())
         };
         let call = async {
             let mut restore = RestoreServiceClient::new(client.channel());
