@@ -150,13 +150,7 @@ impl Containers {
             .args(["sh", "-c", FREEZE_SCRIPT])
             .arg(pid_file)
             .args(directories);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
-        let mut freezer = command.spawn().map_err(|error| failed(format!("cannot run nsenter: {error}")))?;
-        if freezer.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {
-            return Ok(Some(freezer));
-        }
-        let stderr = freezer.wait_with_output().await.map(|output| output.stderr).unwrap_or_default();
-        Err(failed(String::from_utf8_lossy(&stderr).trim().to_owned()))
+        start_helper(command, "nsenter").await.map(Some).map_err(failed)
     }
 
     /// Stops the processes of a running container, until the returned process is waited for or dropped.
@@ -177,14 +171,19 @@ impl Containers {
             .arg(files.settings())
             .env("PAUSED", files.paused())
             .env("SILENCED", files.silenced());
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
-        let mut helper = command.spawn().map_err(|error| failed(format!("cannot run sh: {error}")))?;
-        if helper.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {
-            return Ok(Some(helper));
-        }
-        let stderr = helper.wait_with_output().await.map(|output| output.stderr).unwrap_or_default();
-        Err(failed(String::from_utf8_lossy(&stderr).trim().to_owned()))
+        start_helper(command, "sh").await.map(Some).map_err(failed)
     }
+}
+
+/// Starts a script that holds a state until its input ends, and waits for the line by which it reports that state.
+async fn start_helper(mut command: Command, name: &str) -> Result<Child, String> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+    let mut helper = command.spawn().map_err(|error| format!("cannot run {name}: {error}"))?;
+    if helper.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {
+        return Ok(helper);
+    }
+    let stderr = helper.wait_with_output().await.map(|output| output.stderr).unwrap_or_default();
+    Err(String::from_utf8_lossy(&stderr).trim().to_owned())
 }
 
 /// Ends a freeze. Fails if it has ended already, because a copy that was made meanwhile is inconsistent.

@@ -48,7 +48,7 @@ pub(crate) async fn start_incoming(
     let ha = guests.fencing.state_of(vmid).await?;
     guests.fencing.withdraw_guard_claim(vmid, ha).await?;
     let guard_epoch = ha.guard_epoch();
-    let has_hooks = !resumed.as_ref().is_some_and(Running::is_legacy);
+    let has_hooks = hookscript::applies(resumed.as_ref());
     if has_hooks {
         hookscript::run_hook(guests, vmid, &config, Phase::PreStart).await?;
     }

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use guest_core::command_line::Running;
 use guestd_volumes::OnlineStorage;
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
@@ -52,6 +53,12 @@ impl Phase {
             Self::PostStop => "post-stop",
         }
     }
+}
+
+/// Whether a start that loads memory with this hardware runs the script. Release 0.1.0 ignored it, and its VMs keep their settings
+/// until a cold start.
+pub(crate) fn applies(resumed: Option<&Running>) -> bool {
+    !resumed.is_some_and(Running::is_legacy)
 }
 
 /// Runs a guest's script, if it has one. Only [`Phase::PreStart`] can fail; other failures go to the cluster log.

@@ -63,13 +63,6 @@ pub(crate) struct StartOptions {
     pub(crate) timeout: Duration,
 }
 
-impl StartOptions {
-    /// Release 0.1.0 ignored the hookscript, and its VMs keep their settings until a cold start.
-    fn runs_hooks(&self) -> bool {
-        !self.resumed.as_ref().is_some_and(Running::is_legacy)
-    }
-}
-
 /// Starts a guest.
 pub(crate) async fn start(guests: &Arc<Guests>, vmid: Vmid, options: StartOptions) -> Result<(), Error> {
     if options.caller.is_ha() {
@@ -114,7 +107,7 @@ pub(crate) async fn start_holding_lock(
         guests.fencing.forget_fences(vmid).await;
     }
     record_start(guests, vmid, pid, began, findings);
-    if options.runs_hooks() {
+    if hookscript::applies(options.resumed.as_ref()) {
         hookscript::run_hook(guests, vmid, config, Phase::PostStart).await?;
     }
     Ok(())
@@ -163,7 +156,7 @@ async fn start_with_lease(
     if !(for_ha || options.was_running || options.is_restart) {
         check_failover_capacity(guests, vmid).await?;
     }
-    if options.runs_hooks() {
+    if hookscript::applies(options.resumed.as_ref()) {
         hookscript::run_hook(guests, vmid, config, Phase::PreStart).await?;
     }
     // This wait holds the lease, so that the HA manager does not take the guest for stopped meanwhile.
@@ -238,12 +231,11 @@ pub(super) async fn check_plan(
     templates::check_startable(guests, vmid, config).await?;
     let mut next = config.clone();
     quorate_formats::guest::settings::apply_supported_pending(kind, &mut next);
-    let options = StartOptions { resumed, ..StartOptions::default() };
-    if let Some(script) = next.get(hookscript::KEY).filter(|_| options.runs_hooks()) {
+    if let Some(script) = next.get(hookscript::KEY).filter(|_| hookscript::applies(resumed.as_ref())) {
         hookscript::script_path(guests, script).await.map_err(Error::setting(vmid))?;
     }
     match kind {
-        GuestKind::Vm => vm::check_plan(guests, vmid, &next, options.resumed).await?,
+        GuestKind::Vm => vm::check_plan(guests, vmid, &next, resumed).await?,
         GuestKind::Container => drop(guestd_container::launch::plan(&guests.containers, vmid, &next).await?),
     }
     Ok(())
