@@ -7,6 +7,9 @@ use quorate_daemon::telemetry::chain;
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
+/// The result of a step of replication.
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -11,10 +11,10 @@ use quorate_state::Format;
 use quorate_types::{Reason, Vmid};
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{Error, error::rejected};
+use crate::{Error, Result, error::rejected};
 
 /// Reads a file. Returns `None` if it is missing or damaged, and fails if a later release has written it.
-pub(super) async fn read<T: DeserializeOwned>(vmid: Vmid, path: PathBuf) -> Result<Option<T>, Error> {
+pub(super) async fn read<T: DeserializeOwned>(vmid: Vmid, path: PathBuf) -> Result<Option<T>> {
     let file = path.clone();
     let content = match blocking(move || fs::read(file)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -31,12 +31,12 @@ pub(super) async fn read<T: DeserializeOwned>(vmid: Vmid, path: PathBuf) -> Resu
 }
 
 /// Replaces a file atomically and durably.
-pub(super) async fn write(path: PathBuf, value: &(impl Serialize + Sync)) -> Result<(), Error> {
+pub(super) async fn write(path: PathBuf, value: &(impl Serialize + Sync)) -> Result<()> {
     let text = serde_json::to_vec(&Format::V1.marked(value)).expect("strings and numbers are JSON");
     blocking(move || AtomicWrite::new().create_parents().write(&path, text).map_err(Error::file(&path))).await
 }
 
 /// Removes a file durably. A missing file is no error.
-pub(super) async fn remove(path: PathBuf) -> Result<(), Error> {
+pub(super) async fn remove(path: PathBuf) -> Result<()> {
     blocking(move || atomic_file::remove(&path).map_err(Error::file(&path))).await
 }

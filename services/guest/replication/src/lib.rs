@@ -37,8 +37,8 @@ use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use self::jobs::metrics::ReplicationMetrics;
 pub use self::{error::Error, jobs::findings::check as findings};
+use self::{error::Result, jobs::metrics::ReplicationMetrics};
 
 /// The checks and withdrawals that precede a start, or a change of a guest's disks.
 pub mod guard {
@@ -144,7 +144,7 @@ impl Service {
         handler: impl FnOnce(Arc<Replication>, String, M) -> F,
     ) -> Result<Response<T>, Status>
     where
-        F: Future<Output = Result<T, Error>> + Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
     {
         let caller = peer::caller(&request)?;
         run_to_completion(handler(self.0.clone(), caller, request.into_inner())).await
@@ -152,7 +152,7 @@ impl Service {
 }
 
 /// Rejects a guest whose configuration is locked by an operation.
-fn check_lock(vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+fn check_lock(vmid: Vmid, config: &VmConfig) -> Result<()> {
     Ok(admission::check_config(vmid, config, Intent::Configure, Caller::USER)?)
 }
 

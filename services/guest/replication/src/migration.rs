@@ -8,7 +8,7 @@ use quorate_formats::guest::VmConfig;
 use quorate_proto::guest::v1::{BeginMigrationRequest, BeginMigrationResponse};
 use quorate_types::{GuestKind, Vmid};
 
-use crate::{Error, Replication, scheduled, sync};
+use crate::{Replication, Result, scheduled, sync};
 pub use crate::{
     jobs::list::replicas,
     scheduled::{migration::clean_up_snapshots, takeover::note_departure},
@@ -26,7 +26,7 @@ pub async fn plan(
     request: &BeginMigrationRequest,
     config: &VmConfig,
     begun: &mut BeginMigrationResponse,
-) -> Result<(), Error> {
+) -> Result<()> {
     sync::ops::migration::plan(&replication.registry, vmid, request, config, begun).await?;
     scheduled::migration::plan(replication, vmid, request, begun).await
 }
@@ -39,7 +39,7 @@ pub async fn records(
     (id, target): (&str, &str),
     loaded: &LoadedConfig,
     copied: &HashMap<String, String>,
-) -> Result<Transaction, Error> {
+) -> Result<Transaction> {
     let mut records = Transaction::default();
     if loaded.kind == GuestKind::Vm {
         sync::ops::migration::commit(replication, vmid, (id, target), (&loaded.config, copied), &mut records)

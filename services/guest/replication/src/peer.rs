@@ -10,20 +10,20 @@ use quorate_formats::{cidr::Cidr, datacenter::DatacenterConfig, paths::DATACENTE
 use quorate_types::{NodeName, Reason};
 use tonic::{Code, Request, Status};
 
-use crate::Error;
+use crate::{Error, Result};
 
 fn failed(message: String) -> Error {
     Error::new(Code::FailedPrecondition, Reason::ReplicationFailed, message)
 }
 
 /// A channel to another node's guestd, which sees this node as the [`caller`].
-pub(crate) fn channel(registry: &Registry, node: &str) -> Result<DaemonChannel, Error> {
+pub(crate) fn channel(registry: &Registry, node: &str) -> Result<DaemonChannel> {
     let name = node.parse::<NodeName>().map_err(|error| failed(error.to_string()))?;
     Ok(daemon_channel(&registry.root, "gatewayd").at(&name))
 }
 
 /// The name of the node that makes a call. The gateway also admits root, so this rejects every caller that is not a node.
-pub(crate) fn caller<T>(request: &Request<T>) -> Result<String, Error> {
+pub(crate) fn caller<T>(request: &Request<T>) -> Result<String> {
     let message = "only another node of the cluster may make this call";
     caller::node(request)
         .ok_or_else(|| Error::new(Code::PermissionDenied, Reason::ReplicationRoleMismatch, message))
@@ -35,7 +35,7 @@ pub(crate) fn is_unanswered(status: &Status) -> bool {
 }
 
 /// This node's address in `network`, or if that is empty in the replication network of `datacenter.cfg`.
-pub(crate) async fn own_address(registry: &Registry, network: &str) -> Result<ScopedIp, Error> {
+pub(crate) async fn own_address(registry: &Registry, network: &str) -> Result<ScopedIp> {
     let network = if network.is_empty() {
         let text = registry.store.get(DATACENTER_CFG).await?.map(|file| file.text()).unwrap_or_default();
         let configured = DatacenterConfig::parse(&text).replication_network();

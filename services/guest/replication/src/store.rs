@@ -16,7 +16,7 @@ use quorate_formats::{
 use quorate_types::{GuestKind, Reason, Vmid};
 use tonic::Code;
 
-use crate::{Error, error::rejected};
+use crate::{Error, Result, error::rejected};
 
 /// The content of a file, with the version for its compare-and-swap.
 #[derive(Debug, Clone)]
@@ -35,7 +35,7 @@ pub(crate) enum Read {
     Latest,
 }
 
-async fn read(registry: &Registry, path: &str, how: Read) -> Result<Option<quorate_client::File>, Error> {
+async fn read(registry: &Registry, path: &str, how: Read) -> Result<Option<quorate_client::File>> {
     Ok(match how {
         Read::Local => registry.store.get(path).await?,
         Read::Latest => registry.store.get_linearizable(path).await?,
@@ -43,7 +43,7 @@ async fn read(registry: &Registry, path: &str, how: Read) -> Result<Option<quora
 }
 
 /// `replication.cfg`.
-pub(crate) async fn jobs(registry: &Registry, how: Read) -> Result<Stored<Config>, Error> {
+pub(crate) async fn jobs(registry: &Registry, how: Read) -> Result<Stored<Config>> {
     let Some(file) = read(registry, REPLICATION_CFG, how).await? else {
         return Ok(Stored { value: Config::default(), version: 0 });
     };
@@ -51,7 +51,7 @@ pub(crate) async fn jobs(registry: &Registry, how: Read) -> Result<Stored<Config
 }
 
 /// Parses the content of `replication.cfg`.
-pub(crate) fn parse_jobs(content: &[u8]) -> Result<Config, Error> {
+pub(crate) fn parse_jobs(content: &[u8]) -> Result<Config> {
     Config::parse(content).map_err(|error| {
         let message = format!("{REPLICATION_CFG}: {error}; correct the file");
         Error::new(Code::FailedPrecondition, Reason::ReplicationConfigMalformed, message)
@@ -60,7 +60,7 @@ pub(crate) fn parse_jobs(content: &[u8]) -> Result<Config, Error> {
 
 /// This node's copy of `replication.cfg`; `None` if it is malformed. Such a file runs no job and changes no record, and a
 /// finding reports it.
-pub(crate) async fn parsable_jobs(registry: &Registry) -> Result<Option<Stored<Config>>, Error> {
+pub(crate) async fn parsable_jobs(registry: &Registry) -> Result<Option<Stored<Config>>> {
     match jobs(registry, Read::Local).await {
         Err(Error::Rejected { .. }) => Ok(None),
         jobs => jobs.map(Some),
@@ -68,14 +68,14 @@ pub(crate) async fn parsable_jobs(registry: &Registry) -> Result<Option<Stored<C
 }
 
 /// The guests that have a record of this mode.
-pub(crate) async fn recorded_guests(registry: &Registry, mode: Mode) -> Result<BTreeSet<Vmid>, Error> {
+pub(crate) async fn recorded_guests(registry: &Registry, mode: Mode) -> Result<BTreeSet<Vmid>> {
     let directory = replication::directory(mode);
     let guest = |name: &String| Some(replication::parse_path(&format!("{directory}/{name}"))?.1);
     Ok(registry.store.names(&directory).await?.iter().filter_map(guest).collect())
 }
 
 /// The placement and the configuration of a guest on any node.
-pub(crate) async fn guest(registry: &Registry, vmid: Vmid) -> Result<(Placement, LoadedConfig), Error> {
+pub(crate) async fn guest(registry: &Registry, vmid: Vmid) -> Result<(Placement, LoadedConfig)> {
     // The guest can migrate between the two reads.
     for _ in 0..3 {
         let placement = registry.placement(vmid).await?.ok_or(GuestError::GuestUnknown(vmid.get()))?;
@@ -88,7 +88,7 @@ pub(crate) async fn guest(registry: &Registry, vmid: Vmid) -> Result<(Placement,
 }
 
 /// The configuration of a guest of this node; `None` if another node owns the guest, or if it does not exist.
-pub(crate) async fn local_config(registry: &Registry, vmid: Vmid) -> Result<Option<VmConfig>, Error> {
+pub(crate) async fn local_config(registry: &Registry, vmid: Vmid) -> Result<Option<VmConfig>> {
     match registry.load_config(vmid).await {
         Err(GuestError::OnOtherNode { .. } | GuestError::GuestUnknown(_)) => Ok(None),
         loaded => Ok(Some(loaded?.config)),
@@ -100,7 +100,7 @@ pub(crate) async fn sync_record(
     registry: &Registry,
     vmid: Vmid,
     how: Read,
-) -> Result<Option<Stored<sync::Record>>, Error> {
+) -> Result<Option<Stored<sync::Record>>> {
     record(registry, vmid, Mode::Sync, how, |path, content| sync::Record::parse(path, content)).await
 }
 
@@ -109,7 +109,7 @@ pub(crate) async fn scheduled_record(
     registry: &Registry,
     vmid: Vmid,
     how: Read,
-) -> Result<Option<Stored<scheduled::Record>>, Error> {
+) -> Result<Option<Stored<scheduled::Record>>> {
     record(registry, vmid, Mode::Scheduled, how, |path, content| scheduled::Record::parse(path, content))
         .await
 }
@@ -120,7 +120,7 @@ async fn record<T>(
     mode: Mode,
     how: Read,
     parse: fn(&str, &[u8]) -> Result<T, quorate_state::Error>,
-) -> Result<Option<Stored<T>>, Error> {
+) -> Result<Option<Stored<T>>> {
     let path = replication::path(mode, vmid);
     let Some(file) = read(registry, &path, how).await? else { return Ok(None) };
     let value = parse(&path, &file.content).map_err(|error| match error {
@@ -134,45 +134,46 @@ async fn record<T>(
     Ok(Some(Stored { value, version: file.version }))
 }
 
-/// Adds the write of a record that replaces `version`, which is 0 for a new one.
-pub(crate) async fn put_record(
-    registry: &Registry,
+/// Adds the write of a synchronous job's record in place of `version`. A new one has version 0, and needs [`ensure_directory`].
+pub(crate) fn put_sync(transaction: &mut Transaction, vmid: Vmid, record: &sync::Record, version: u64) {
+    transaction.put(replication::path(Mode::Sync, vmid), record.print(), Some(version));
+}
+
+/// Like [`put_sync`], for the record of a guest's scheduled jobs.
+pub(crate) fn put_scheduled(
     transaction: &mut Transaction,
-    (mode, vmid): (Mode, Vmid),
-    text: String,
+    vmid: Vmid,
+    record: &scheduled::Record,
     version: u64,
-) -> Result<(), Error> {
-    if version == 0 {
-        registry.store.ensure_dir(&replication::directory(mode)).await?;
-    }
-    transaction.put(replication::path(mode, vmid), text, Some(version));
-    Ok(())
+) {
+    transaction.put(replication::path(Mode::Scheduled, vmid), record.print(), Some(version));
+}
+
+/// Creates the directory of a mode's records.
+pub(crate) async fn ensure_directory(registry: &Registry, mode: Mode) -> Result<()> {
+    Ok(registry.store.ensure_dir(&replication::directory(mode)).await?)
 }
 
 /// The volumes that a guest's jobs copy. A storage that is not defined counts as local.
-pub(crate) async fn selection(
-    registry: &Registry,
-    vmid: Vmid,
-    config: &VmConfig,
-) -> Result<Selection, Error> {
+pub(crate) async fn selection(registry: &Registry, vmid: Vmid, config: &VmConfig) -> Result<Selection> {
     let storages = registry.storages.storage_config().await?;
     Ok(Selection::of(vmid, config, |name| storages.get(name).is_some_and(|storage| storage.is_shared())))
 }
 
 /// The cluster's quorum rule, and whether it is overridden.
-pub(crate) async fn cluster(registry: &Registry) -> Result<Cluster, Error> {
+pub(crate) async fn cluster(registry: &Registry) -> Result<Cluster> {
     Ok(observe_cluster(registry).await?.0)
 }
 
 /// Whether an override lets nodes commit without a majority. The overridden quorum rises as nodes return, so an override can
 /// remain after it needs a majority again.
-pub(crate) async fn can_minority_commit(registry: &Registry) -> Result<bool, Error> {
+pub(crate) async fn can_minority_commit(registry: &Registry) -> Result<bool> {
     let (cluster, needs_majority) = observe_cluster(registry).await?;
     Ok(cluster.is_overridden && !needs_majority)
 }
 
 /// The cluster, and whether its quorum needs nodes with a majority of all votes.
-async fn observe_cluster(registry: &Registry) -> Result<(Cluster, bool), Error> {
+async fn observe_cluster(registry: &Registry) -> Result<(Cluster, bool)> {
     let Some(conf) = quorate_pki::nodes::cluster_conf(&registry.store, &registry.root).await else {
         let message = "replication needs a cluster, but this node has no valid corosync.conf";
         return Err(Error::new(Code::FailedPrecondition, Reason::NotInCluster, message));

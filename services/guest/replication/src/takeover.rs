@@ -3,16 +3,13 @@
 use guestd_registry::Registry;
 use quorate_client::Transaction;
 use quorate_daemon::clock;
-use quorate_formats::{
-    guest::VmConfig,
-    replication::{Mode, promotion},
-};
+use quorate_formats::{guest::VmConfig, replication::promotion};
 use quorate_types::Vmid;
 
 use crate::{
-    Error,
+    Result,
     error::rejected,
-    store::{self, Read},
+    store::{self, Read, Stored},
 };
 
 /// The result of a takeover in which the replica on this node supplies the guest's local volumes.
@@ -22,7 +19,7 @@ pub struct Promoted {
 }
 
 /// Whether the guest has the record of a synchronous job, in this node's copy of the config store.
-pub async fn is_synchronous(registry: &Registry, vmid: Vmid) -> Result<bool, Error> {
+pub async fn is_synchronous(registry: &Registry, vmid: Vmid) -> Result<bool> {
     Ok(store::sync_record(registry, vmid, Read::Local).await?.is_some())
 }
 
@@ -33,7 +30,7 @@ pub async fn promote(
     (vmid, config): (Vmid, &VmConfig),
     owner: &str,
     transaction: &mut Transaction,
-) -> Result<Option<Promoted>, Error> {
+) -> Result<Option<Promoted>> {
     let sync = store::sync_record(registry, vmid, Read::Local).await?;
     let scheduled = store::scheduled_record(registry, vmid, Read::Local).await?;
     if sync.is_none() && scheduled.is_none() {
@@ -44,35 +41,28 @@ pub async fn promote(
     let needs_replica = selection.check_within(&[].into()).is_err();
     let (node, now) = (registry.node.as_str(), clock::now());
     let reject = |rejection: promotion::Rejection| {
-        rejected(
-            vmid,
-            rejection.reason(),
-            format!("{rejection}; if that is impossible, see 'pvesr promote --help'"),
-        )
+        let cause = format!("{rejection}; if that is impossible, see 'pvesr promote --help'");
+        rejected(vmid, rejection.reason(), cause)
     };
-    let (mode, text, version, warning) = match (sync, scheduled) {
-        (Some(stored), _) => {
-            let next = match needs_replica {
-                true => {
-                    promotion::recover(&stored.value, owner, &selection, node, cluster).map_err(reject)?
-                }
-                false => stored.value.moved_to(node, now),
-            };
-            (Mode::Sync, next.print(), stored.version, None)
-        }
-        (None, Some(stored)) if needs_replica => {
+    let mut warning = None;
+    if let Some(Stored { value, version }) = sync {
+        let next = match needs_replica {
+            true => promotion::recover(&value, owner, &selection, node, cluster).map_err(reject)?,
+            false => value.moved_to(node, now),
+        };
+        store::put_sync(transaction, vmid, &next, version);
+    } else if let Some(Stored { value, version }) = scheduled {
+        let next = if needs_replica {
             let mut jobs = store::jobs(registry, Read::Local).await?.value.jobs();
             jobs.retain(|job| job.id.vmid == vmid);
-            let recovery = stored.value.recover(owner, &selection, &jobs, node).map_err(reject)?;
+            let recovery = value.recover(owner, &selection, &jobs, node).map_err(reject)?;
             let age = recovery.age(now).as_secs();
-            let warning = format!("its replica is {age} s old; its later writes on '{owner}' are lost");
-            (Mode::Scheduled, recovery.record.print(), stored.version, Some(warning))
-        }
-        (None, Some(stored)) => {
-            (Mode::Scheduled, stored.value.taken_over(node).print(), stored.version, None)
-        }
-        (None, None) => return Ok(None),
-    };
-    store::put_record(registry, transaction, (mode, vmid), text, version).await?;
+            warning = Some(format!("its replica is {age} s old; its later writes on '{owner}' are lost"));
+            recovery.record
+        } else {
+            value.taken_over(node)
+        };
+        store::put_scheduled(transaction, vmid, &next, version);
+    }
     Ok(needs_replica.then_some(Promoted { warning }))
 }

@@ -7,13 +7,13 @@ use tonic::Code;
 
 use super::{find, invalid, job_error, unknown};
 use crate::{
-    Error, Replication, scheduled,
+    Replication, Result, scheduled,
     store::{self, Read},
     sync,
 };
 
 /// A valid job of a guest of this node.
-async fn local_job(registry: &Registry, id: JobId, how: Read) -> Result<Job, Error> {
+async fn local_job(registry: &Registry, id: JobId, how: Read) -> Result<Job> {
     let definition = find(&store::jobs(registry, how).await?.value, id).ok_or_else(|| unknown(id))?;
     let job =
         definition.job.map_err(|cause| invalid(id, format!("{cause}; correct it with 'pvesr update'")))?;
@@ -21,7 +21,7 @@ async fn local_job(registry: &Registry, id: JobId, how: Read) -> Result<Job, Err
     Ok(job)
 }
 
-async fn active_job(registry: &Registry, id: JobId) -> Result<Job, Error> {
+async fn active_job(registry: &Registry, id: JobId) -> Result<Job> {
     let job = local_job(registry, id, Read::Latest).await?;
     let cause = match (job.removal, job.is_disabled) {
         (Some(_), _) => "it is being deleted".to_owned(),
@@ -32,7 +32,7 @@ async fn active_job(registry: &Registry, id: JobId) -> Result<Job, Error> {
 }
 
 /// Starts a run, or retries a resync.
-pub(super) async fn run_now(replication: &Replication, id: JobId, wait: bool) -> Result<(), Error> {
+pub(super) async fn run_now(replication: &Replication, id: JobId, wait: bool) -> Result<()> {
     match active_job(&replication.registry, id).await?.mode {
         Mode::Sync => sync::status::run_now(replication, id, wait).await,
         Mode::Scheduled => scheduled::control::run_now(replication, id, wait).await,
@@ -40,7 +40,7 @@ pub(super) async fn run_now(replication: &Replication, id: JobId, wait: bool) ->
 }
 
 /// The job's log. This needs no quorum.
-pub(super) async fn log(replication: &Replication, id: JobId) -> Result<Vec<String>, Error> {
+pub(super) async fn log(replication: &Replication, id: JobId) -> Result<Vec<String>> {
     match local_job(&replication.registry, id, Read::Local).await?.mode {
         Mode::Sync => Ok(sync::status::log(replication, id)),
         Mode::Scheduled => scheduled::control::log(replication, id).await,
@@ -48,11 +48,7 @@ pub(super) async fn log(replication: &Replication, id: JobId) -> Result<Vec<Stri
 }
 
 /// Compares the replica with the guest's volumes, and returns the compared bytes.
-pub(super) async fn verify(
-    replication: &Replication,
-    id: JobId,
-    progress: ProgressSink,
-) -> Result<u64, Error> {
+pub(super) async fn verify(replication: &Replication, id: JobId, progress: ProgressSink) -> Result<u64> {
     match active_job(&replication.registry, id).await?.mode {
         Mode::Sync => sync::ops::verify::verify(replication, id, &progress).await,
         Mode::Scheduled => scheduled::control::verify(replication, id, &progress).await,

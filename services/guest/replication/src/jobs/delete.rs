@@ -12,7 +12,7 @@ use quorate_types::Vmid;
 
 use super::{commit, edit::Records, find, invalid, job_id, mode_of, unknown};
 use crate::{
-    Error, Replication, scheduled,
+    Replication, Result, scheduled,
     store::{self, Read, Stored},
     sync,
 };
@@ -21,7 +21,7 @@ use crate::{
 pub(super) async fn delete(
     registry: &Registry,
     request: &DeleteReplicationJobRequest,
-) -> Result<DeleteReplicationJobResponse, Error> {
+) -> Result<DeleteReplicationJobResponse> {
     let id = job_id(request.vmid, request.number)?;
     let pending = commit(registry, || plan(registry, id, request)).await?;
     let event = match (pending, request.keep || request.force) {
@@ -38,7 +38,7 @@ async fn plan(
     registry: &Registry,
     id: JobId,
     request: &DeleteReplicationJobRequest,
-) -> Result<(Transaction, bool), Error> {
+) -> Result<(Transaction, bool)> {
     let Stored { value: mut config, version } = store::jobs(registry, Read::Latest).await?;
     let (definition, mut transaction) = (find(&config, id), Transaction::default());
     let mut pending = false;
@@ -64,7 +64,7 @@ async fn plan(
             }
         }
         if has_record {
-            withdraw(registry, id, mode, records, &mut transaction).await?;
+            withdraw(id, mode, records, &mut transaction);
         }
     }
     transaction.put(REPLICATION_CFG, config.to_string(), Some(version));
@@ -72,22 +72,17 @@ async fn plan(
 }
 
 /// Adds the write after which HA no longer uses a job's replica.
-async fn withdraw(
-    registry: &Registry,
-    id: JobId,
-    mode: Mode,
-    records: Records,
-    transaction: &mut Transaction,
-) -> Result<(), Error> {
-    let (text, version) = match (mode, records.sync, records.scheduled) {
-        (Mode::Sync, Some(record), _) => (record.value.stale(Cause::Planned, now()).print(), record.version),
+fn withdraw(id: JobId, mode: Mode, records: Records, transaction: &mut Transaction) {
+    match (mode, records.sync, records.scheduled) {
+        (Mode::Sync, Some(Stored { value, version }), _) => {
+            store::put_sync(transaction, id.vmid, &value.stale(Cause::Planned, now()), version);
+        }
         (Mode::Scheduled, _, Some(Stored { mut value, version })) => {
             value.jobs.entry(id.number).and_modify(|state| state.replica = None);
-            (value.print(), version)
+            store::put_scheduled(transaction, id.vmid, &value, version);
         }
-        _ => return Ok(()),
-    };
-    store::put_record(registry, transaction, (mode, id.vmid), text, version).await
+        _ => {}
+    }
 }
 
 /// Adds the writes that remove a job from its guest's records, even from damaged ones. `rest` has the other jobs.
@@ -96,7 +91,7 @@ async fn drop_records(
     id: JobId,
     rest: &Config,
     transaction: &mut Transaction,
-) -> Result<(), Error> {
+) -> Result<()> {
     let others = rest.definitions();
     let is_used =
         |mode| others.iter().any(|it| it.id.is_some_and(|it| it.vmid == id.vmid) && mode_of(it) == mode);
@@ -134,11 +129,7 @@ pub async fn remove_replicas(replication: &Replication, vmid: Vmid) -> bool {
 /// Adds the writes that remove a guest's jobs and records, so that the next guest with its VMID inherits none.
 ///
 /// A file that cannot be parsed is left as it is: it must not prevent the creation or the deletion of every guest.
-pub async fn forget_guest(
-    registry: &Registry,
-    vmid: Vmid,
-    transaction: &mut Transaction,
-) -> Result<(), Error> {
+pub async fn forget_guest(registry: &Registry, vmid: Vmid, transaction: &mut Transaction) -> Result<()> {
     if let Some(file) = registry.store.get(REPLICATION_CFG).await? {
         match Config::parse(&file.content) {
             Ok(mut config) => {

@@ -25,7 +25,7 @@ use tonic::Code;
 
 use super::{changed, commit, find, invalid, job_error, job_id, mode_of, setting, unknown};
 use crate::{
-    Error, check_lock,
+    Result, check_lock,
     error::{invalid_field, rejected},
     peer, scheduled,
     store::{self, Read, Stored},
@@ -47,7 +47,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    pub(super) async fn read(registry: &Registry, vmid: Vmid) -> Result<Self, Error> {
+    pub(super) async fn read(registry: &Registry, vmid: Vmid) -> Result<Self> {
         Ok(Self {
             sync: store::sync_record(registry, vmid, Read::Local).await?,
             scheduled: store::scheduled_record(registry, vmid, Read::Local).await?,
@@ -79,7 +79,7 @@ pub(super) struct Change {
 pub(super) async fn set(
     registry: &Registry,
     request: &SetReplicationJobRequest,
-) -> Result<SetReplicationJobResponse, Error> {
+) -> Result<SetReplicationJobResponse> {
     let (Change { job, begins, resumes, .. }, owner, mut warnings) =
         commit(registry, || plan(registry, request)).await?;
     let id = job.id;
@@ -104,7 +104,7 @@ pub(super) async fn set(
     Ok(SetReplicationJobResponse { id: id.to_string(), warnings, restart_needed })
 }
 
-async fn needs_restart(registry: &Registry, vmid: Vmid, owner: &str) -> Result<bool, Error> {
+async fn needs_restart(registry: &Registry, vmid: Vmid, owner: &str) -> Result<bool> {
     let request = api::GetStatusRequest { vmid: vmid.get(), ..Default::default() };
     let mut client = GuestServiceClient::new(peer::channel(registry, owner)?);
     let status = client.get_status(deadline(request, STATUS_TIMEOUT)).await?.into_inner().status;
@@ -115,7 +115,7 @@ async fn needs_restart(registry: &Registry, vmid: Vmid, owner: &str) -> Result<b
 async fn plan(
     registry: &Registry,
     request: &SetReplicationJobRequest,
-) -> Result<(Transaction, (Change, String, Vec<String>)), Error> {
+) -> Result<(Transaction, (Change, String, Vec<String>))> {
     let vmid = Vmid::try_from(request.vmid)?;
     // The later reads are local, and at least as recent as this one.
     let file = registry.store.get_linearizable(REPLICATION_CFG).await?;
@@ -180,18 +180,17 @@ async fn plan(
         return Ok((Transaction::default(), (change, owner, warnings)));
     }
     if let Some(Stored { value, version }) = record {
-        store::put_record(registry, &mut transaction, (Mode::Sync, vmid), value.print(), version).await?;
+        if version == 0 {
+            store::ensure_directory(registry, Mode::Sync).await?;
+        }
+        store::put_sync(&mut transaction, vmid, &value, version);
     }
     transaction.check(path, loaded.version);
     transaction.put(REPLICATION_CFG, config.to_string(), Some(version));
     Ok((transaction, (change, owner, warnings)))
 }
 
-pub(super) fn choose_id(
-    config: &Config,
-    vmid: Vmid,
-    request: &SetReplicationJobRequest,
-) -> Result<JobId, Error> {
+pub(super) fn choose_id(config: &Config, vmid: Vmid, request: &SetReplicationJobRequest) -> Result<JobId> {
     let free = || (0..u32::MAX).find(|number| !config.contains(JobId { vmid, number: *number }));
     let Some(number) = request.number.or_else(|| free().filter(|_| request.add)) else {
         return Err(invalid_field("number", "a change needs the job's number"));
@@ -214,7 +213,7 @@ pub(super) fn apply(
     request: &SetReplicationJobRequest,
     owner: &str,
     records: &Records,
-) -> Result<Change, Error> {
+) -> Result<Change> {
     check_entries(id, &request.entries)?;
     let old = find(config, id);
     if old.as_ref().is_some_and(|old| setting(old, "remove_job").is_some()) {
@@ -257,7 +256,7 @@ pub(super) fn apply(
     })
 }
 
-fn check_entries(id: JobId, entries: &[ConfigEntry]) -> Result<(), Error> {
+fn check_entries(id: JobId, entries: &[ConfigEntry]) -> Result<()> {
     for ConfigEntry { key, value } in entries {
         let fault = match key.as_str() {
             "source" | "remove_job" => "cannot be set".to_owned(),
@@ -283,7 +282,7 @@ fn present_target<'a>(old: &'a Definition, id: JobId, owner: &str, records: &'a 
 
 /// Rejects a job that conflicts with an earlier job's record. Such a record outlives a job that was removed from the file by
 /// hand, until the guest's node has cleaned up.
-fn check_no_leftovers(job: &Job, records: &Records, is_new: bool) -> Result<(), Error> {
+fn check_no_leftovers(job: &Job, records: &Records, is_new: bool) -> Result<()> {
     let conflicts =
         |(number, state): (&u32, &replication::scheduled::JobState)| match *number == job.id.number {
             true => is_new,
@@ -301,7 +300,7 @@ fn check_no_leftovers(job: &Job, records: &Records, is_new: bool) -> Result<(), 
     Err(job_error(job.id, Code::FailedPrecondition, Reason::ReplicationBusy, cause))
 }
 
-async fn check_target(registry: &Registry, job: &Job, owner: &str) -> Result<(), Error> {
+async fn check_target(registry: &Registry, job: &Job, owner: &str) -> Result<()> {
     let nodes = registry.cluster_nodes().await?;
     if nodes.contains_key(&job.target) {
         return Ok(());
@@ -320,7 +319,7 @@ pub(super) fn inherited_volumes(
     owner: &str,
     records: &Records,
     is_new: bool,
-) -> Result<BTreeSet<String>, Error> {
+) -> Result<BTreeSet<String>> {
     let Some(Stored { value: record, .. }) = &records.scheduled else { return Ok(BTreeSet::new()) };
     if record.rollback.is_some() || record.source != owner {
         let cause =
@@ -338,7 +337,7 @@ pub(super) fn next_record(
     records: &Records,
     discards_replica: bool,
     unix_time: u64,
-) -> Result<Option<Stored<SyncRecord>>, Error> {
+) -> Result<Option<Stored<SyncRecord>>> {
     let stored = records.sync.as_ref().filter(|_| job.mode == Mode::Sync);
     let value = match stored.map(|stored| &stored.value) {
         Some(record) if discards_replica && record.is_diverged => {

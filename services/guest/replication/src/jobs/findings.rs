@@ -11,13 +11,13 @@ use quorate_proto::guest::v1::{ReplicationJob, ReplicationState};
 use quorate_types::Reason;
 
 use super::list::View;
-use crate::{Error, Replication, sync::eligibility};
+use crate::{Replication, Result, sync::eligibility};
 
 /// A scheduled job is overdue this many seconds after its time. It may have to wait for other jobs.
 const OVERDUE_AFTER: i64 = 30 * 60;
 
 /// Checks the jobs, and updates their metrics.
-pub async fn check(replication: &Replication) -> Result<Vec<Finding>, Error> {
+pub async fn check(replication: &Replication) -> Result<Vec<Finding>> {
     let registry = &replication.registry;
     let (view, now) = (View::read(registry).await?, Timestamp::now().as_second());
     let (mut findings, mut own) = (Vec::new(), Vec::new());

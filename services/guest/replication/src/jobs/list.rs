@@ -23,7 +23,7 @@ use super::{
     edit::Records,
     status::{self, Context, Guest},
 };
-use crate::{Error, Replication, peer, scheduled, store, sync};
+use crate::{Error, Replication, Result, peer, scheduled, store, sync};
 
 /// How long another node may take. It is below the default deadline of the commands.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,7 +39,7 @@ pub(super) struct View {
 
 impl View {
     /// Reads this node's replica of the config store. Without jobs, that is one call.
-    pub(super) async fn read(registry: &Registry) -> Result<Self, Error> {
+    pub(super) async fn read(registry: &Registry) -> Result<Self> {
         let content = registry.store.get(REPLICATION_CFG).await?.map(|file| file.content).unwrap_or_default();
         let (definitions, digest) = (store::parse_jobs(&content)?.definitions(), digest(&content));
         let mut view = Self { definitions, digest, placements: BTreeMap::new(), context: Err(String::new()) };
@@ -64,7 +64,7 @@ impl View {
         &self,
         replication: &Replication,
         definition: &Definition,
-    ) -> Result<ReplicationJob, Error> {
+    ) -> Result<ReplicationJob> {
         let source = self.owner(definition).unwrap_or_default().to_owned();
         let blocked =
             |problem| status::blocked(ReplicationJob { source, ..status::defined(definition) }, problem);
@@ -102,7 +102,7 @@ impl View {
     }
 }
 
-async fn read_guest(registry: &Registry, vmid: Vmid, listed: &Placement) -> Result<Guest, Error> {
+async fn read_guest(registry: &Registry, vmid: Vmid, listed: &Placement) -> Result<Guest> {
     let mut placement = listed.clone();
     let file = match registry.store.get(&placement.config_path(vmid)).await? {
         Some(file) => Some(file),
@@ -122,7 +122,7 @@ async fn read_guest(registry: &Registry, vmid: Vmid, listed: &Placement) -> Resu
 pub(super) async fn list(
     replication: &Replication,
     request: &ListReplicationJobsRequest,
-) -> Result<ListReplicationJobsResponse, Error> {
+) -> Result<ListReplicationJobsResponse> {
     let registry = &replication.registry;
     let view = View::read(registry).await?;
     let is_listed = |definition: &&Definition| {
@@ -160,14 +160,14 @@ pub(super) async fn list(
     Ok(ListReplicationJobsResponse { jobs, digest: view.digest.clone() })
 }
 
-async fn jobs_of(registry: &Registry, node: &str, vmid: u32) -> Result<Vec<ReplicationJob>, Error> {
+async fn jobs_of(registry: &Registry, node: &str, vmid: u32) -> Result<Vec<ReplicationJob>> {
     let request = deadline(ListReplicationJobsRequest { vmid, local_only: true }, PEER_TIMEOUT);
     let mut client = ReplicationJobServiceClient::new(peer::channel(registry, node)?);
     Ok(client.list_replication_jobs(request).await?.into_inner().jobs)
 }
 
 /// The nodes with a complete replica of each of a guest's volumes, sorted.
-pub async fn replicas(registry: &Registry, vmid: Vmid) -> Result<BTreeMap<String, Vec<String>>, Error> {
+pub async fn replicas(registry: &Registry, vmid: Vmid) -> Result<BTreeMap<String, Vec<String>>> {
     let Records { sync, scheduled } = Records::read(registry, vmid).await?;
     let current = sync.map(|it| it.value).filter(|record| record.state == State::Current);
     let states = scheduled.into_iter().flat_map(|it| it.value.jobs.into_values());

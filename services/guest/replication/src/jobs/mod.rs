@@ -33,7 +33,7 @@ use quorate_formats::{
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
-use crate::Error;
+use crate::{Error, Result};
 
 /// Attempts of a change that conflicts with others.
 const ATTEMPTS: usize = 32;
@@ -41,7 +41,7 @@ const ATTEMPTS: usize = 32;
 const BACKOFF_MAX_MS: u64 = 100;
 
 /// The ID in a request.
-fn job_id(vmid: u32, number: u32) -> Result<JobId, Error> {
+fn job_id(vmid: u32, number: u32) -> Result<JobId> {
     let text = format!("{}-{number}", Vmid::try_from(vmid)?);
     text.parse::<JobId>()
         .map_err(|error| Error::new(Code::InvalidArgument, Reason::ReplicationJobInvalid, error))
@@ -80,9 +80,9 @@ fn mode_of(definition: &Definition) -> Mode {
 }
 
 /// Commits the transaction that `plan` builds from fresh reads, and plans again after a conflict. An empty one is not sent.
-async fn commit<T, F>(registry: &Registry, plan: impl Fn() -> F) -> Result<T, Error>
+async fn commit<T, F>(registry: &Registry, plan: impl Fn() -> F) -> Result<T>
 where
-    F: Future<Output = Result<(Transaction, T), Error>>,
+    F: Future<Output = Result<(Transaction, T)>>,
 {
     for _ in 0..ATTEMPTS {
         let (transaction, result) = plan().await?;

@@ -19,7 +19,7 @@ use quorate_types::Reason;
 use tonic::Code;
 
 use crate::{
-    Error, Replication, check_lock,
+    Error, Replication, Result, check_lock,
     error::{invalid_field, rejected, wrong_role},
     store::{self, Read, Stored},
     timestamp,
@@ -31,8 +31,6 @@ struct Promotion {
     from: String,
     to: String,
     mode: Mode,
-    /// The next record, with the version that it replaces.
-    record: Stored<String>,
     /// Writes after this Unix time may be lost; `None` if none are.
     data_time: Option<u64>,
 }
@@ -41,7 +39,7 @@ struct Promotion {
 pub(super) async fn promote(
     replication: &Replication,
     request: PromoteReplicaRequest,
-) -> Result<PromoteReplicaResponse, Error> {
+) -> Result<PromoteReplicaResponse> {
     let registry = &replication.registry;
     let id = super::job_id(request.vmid, request.number)?;
     let vmid = id.vmid;
@@ -53,7 +51,8 @@ pub(super) async fn promote(
     }
     let (placement, loaded) = store::guest(registry, vmid).await?;
     let selection = store::selection(registry, vmid, &loaded.config).await?;
-    let Promotion { from, to, mode, record, data_time } = decide(registry, id, &selection).await?;
+    let mut transaction = Transaction::default();
+    let Promotion { from, to, mode, data_time } = decide(registry, id, &selection, &mut transaction).await?;
     if request.node_is_off != from {
         let reason = format!(
             "guest {vmid} has its disks on node '{from}'; power it off, and add --node-is-off {from}"
@@ -75,13 +74,11 @@ pub(super) async fn promote(
     remove_ended_lock(&mut config);
     check_lock(vmid, &config)?;
 
-    let mut transaction = Transaction::default();
     match lease::holder(registry, vmid).await? {
         (Some(node), version) if node == from => transaction.delete(lease_file::path(vmid), Some(version)),
         (Some(node), _) => return Err(GuestError::LeaseHeld { vmid: vmid.get(), node }.into()),
         (None, version) => transaction.check(lease_file::path(vmid), version),
     }
-    store::put_record(registry, &mut transaction, (mode, vmid), record.value, record.version).await?;
     replication.fencing.declare_takeover(vmid, &mut transaction).await?;
     // The owner is the replica's node if the operator has already moved the configuration there by hand.
     let writer = Writer::Failover { vmid, owner: &placement.node };
@@ -106,8 +103,13 @@ pub(super) async fn promote(
     Ok(PromoteReplicaResponse { node: to, data_time: data_time.map(timestamp), warnings })
 }
 
-/// The promotion that loses the least.
-async fn decide(registry: &Registry, id: JobId, selection: &Selection) -> Result<Promotion, Error> {
+/// Chooses the promotion that loses the least, and adds its record to the transaction.
+async fn decide(
+    registry: &Registry,
+    id: JobId,
+    selection: &Selection,
+    transaction: &mut Transaction,
+) -> Result<Promotion> {
     let vmid = id.vmid;
     let reject = |rejection: Rejection| rejected(vmid, rejection.reason(), rejection);
     let cluster = store::cluster(registry).await?;
@@ -120,8 +122,8 @@ async fn decide(registry: &Registry, id: JobId, selection: &Selection) -> Result
                 (promotion::force(&record, now()).map_err(reject)?, Some(since))
             }
         };
-        let (from, to, record) = (record.primary, record.replica, Stored { value: next.print(), version });
-        return Ok(Promotion { from, to, mode: Mode::Sync, record, data_time });
+        store::put_sync(transaction, vmid, &next, version);
+        return Ok(Promotion { from: record.primary, to: record.replica, mode: Mode::Sync, data_time });
     }
     let stored = store::scheduled_record(registry, vmid, Read::Local).await?;
     let Some((stored, state)) = stored.as_ref().and_then(|it| Some((it, it.value.jobs.get(&id.number)?)))
@@ -132,12 +134,7 @@ async fn decide(registry: &Registry, id: JobId, selection: &Selection) -> Result
     let to = state.target.clone();
     let replica = state.replica.as_ref().ok_or_else(|| reject(Rejection::NoReplica { node: to.clone() }))?;
     selection.check_within(&replica.volumes).map_err(reject)?;
-    let record = Stored { value: stored.value.taken_over(&to).print(), version: stored.version };
-    Ok(Promotion {
-        from: stored.value.source.clone(),
-        to,
-        mode: Mode::Scheduled,
-        record,
-        data_time: Some(replica.time),
-    })
+    store::put_scheduled(transaction, vmid, &stored.value.taken_over(&to), stored.version);
+    let (from, data_time) = (stored.value.source.clone(), Some(replica.time));
+    Ok(Promotion { from, to, mode: Mode::Scheduled, data_time })
 }

@@ -23,7 +23,7 @@ use super::{
     target::Target,
     turn::Turn,
 };
-use crate::{Error, Replication};
+use crate::{Error, Replication, Result};
 
 /// The seconds until a postponed run is tried again.
 const POSTPONEMENT: u64 = 5;
@@ -96,7 +96,7 @@ fn with_status<T>(replication: &Replication, id: JobId, change: impl FnOnce(&mut
 pub(super) async fn run(replication: Arc<Replication>, turn: Turn, id: JobId, work: Work) {
     match work {
         Work::Run { target, bytes_per_second } => {
-            let target = Target { bytes_per_second, ..Target::of_job(id, &target) };
+            let target = Target { bytes_per_second, ..Target::of_job(&replication.registry, id, &target) };
             replicate(&replication, turn, id, target).await;
         }
         Work::Remove(removal) => {
@@ -123,8 +123,8 @@ fn is_postponed(error: &Error) -> bool {
         )
 }
 
-async fn replicate(replication: &Replication, turn: Turn, id: JobId, target: Target) {
-    let registry = &replication.registry;
+async fn replicate(replication: &Replication, turn: Turn, id: JobId, target: Target<'_>) {
+    let registry = target.registry;
     let (report, node, started, began) =
         (Arc::new(Report::default()), target.node.clone(), now(), Instant::now());
     let (requests, waits_since) = with_status(replication, id, |status| {
@@ -132,8 +132,7 @@ async fn replicate(replication: &Replication, turn: Turn, id: JobId, target: Tar
         (std::mem::take(&mut status.requests), status.delay.as_ref().map_or(started, |delay| delay.since))
     });
     report.log(format!("replicating to node '{node}'"));
-    let transfer =
-        Transfer { registry, turn: &turn, target, migration: None, volumes: None, report: &report };
+    let transfer = Transfer { turn: &turn, target, migration: None, volumes: None, report: &report };
     let checked = turn.run(owner::check_newest(registry, id.vmid)).await;
     let is_checked = checked.is_ok();
     let result = if is_checked { transfer.run().await } else { checked };
@@ -176,7 +175,7 @@ async fn record_failure(
     (started, millis): (u64, u64),
     cause: &str,
     is_checked: bool,
-) -> Result<(), Error> {
+) -> Result<()> {
     let is_news = AtomicBool::new(false);
     let recorded = record::update_job(registry, job, |state| {
         is_news.store(state.failures == 0, Ordering::Relaxed);

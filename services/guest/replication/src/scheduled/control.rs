@@ -20,7 +20,7 @@ use super::{
     target::Target,
 };
 use crate::{
-    Error, Replication,
+    Error, Replication, Result,
     error::{failed, rejected},
     jobs::job_error,
     store::{self, Read},
@@ -38,7 +38,7 @@ pub(crate) async fn check(
     vmid: Vmid,
     config: &VmConfig,
     target: &str,
-) -> Result<Vec<String>, Error> {
+) -> Result<Vec<String>> {
     let (wanted, mut obstacles) = job_volumes(registry, vmid, config).await?;
     let storages = registry.storages.storage_config().await?;
     for name in super::datasets::storages_of(wanted.values()) {
@@ -76,7 +76,7 @@ pub(crate) fn describe(replication: &Replication, id: JobId, job: &mut api::Repl
 }
 
 /// Starts a run that takes its snapshot after this call.
-pub(crate) async fn run_now(replication: &Replication, id: JobId, wait: bool) -> Result<(), Error> {
+pub(crate) async fn run_now(replication: &Replication, id: JobId, wait: bool) -> Result<()> {
     let registry = &replication.registry;
     let jobs = store::jobs(registry, Read::Latest).await?.value.jobs();
     if !jobs.iter().any(|job| job.id == id && job.mode == Mode::Scheduled && job.is_active()) {
@@ -137,7 +137,7 @@ pub(super) fn log_path(registry: &Registry, id: JobId) -> PathBuf {
 }
 
 /// The log of a job's running or last run on this node.
-pub(crate) async fn log(replication: &Replication, id: JobId) -> Result<Vec<String>, Error> {
+pub(crate) async fn log(replication: &Replication, id: JobId) -> Result<Vec<String>> {
     let report = replication.scheduled.jobs.lock().get(&id).and_then(|status| status.report.clone());
     if let Some(report) = report {
         return Ok(report.lines());
@@ -152,11 +152,7 @@ pub(crate) async fn log(replication: &Replication, id: JobId) -> Result<Vec<Stri
 
 /// Checks that both nodes have the recorded snapshot of each volume, with the same GUID. ZFS has verified the data by its
 /// checksums, so no bytes are compared.
-pub(crate) async fn verify(
-    replication: &Replication,
-    id: JobId,
-    progress: &ProgressSink,
-) -> Result<u64, Error> {
+pub(crate) async fn verify(replication: &Replication, id: JobId, progress: &ProgressSink) -> Result<u64> {
     let registry = &replication.registry;
     let (vmid, turns) = (id.vmid, &replication.scheduled.turns);
     let turn = turns.try_claim(vmid).ok_or_else(|| busy(vmid, "it is being replicated; retry"))?;
@@ -168,8 +164,8 @@ pub(crate) async fn verify(
     };
     let config = registry.load_config(vmid).await?.config;
     let (wanted, _) = job_volumes(registry, vmid, &config).await?;
-    let target = Target::of_job(id, node);
-    let survey = turn.run(Survey::take(registry, &target, &config, &wanted)).await?;
+    let target = Target::of_job(registry, id, node);
+    let survey = turn.run(Survey::take(&target, &config, &wanted)).await?;
     let mut differing = Vec::new();
     for volume in replica.volumes.iter().filter(|volume| wanted.contains_key(*volume)) {
         let [ours, theirs] = [&survey.source, &survey.target]

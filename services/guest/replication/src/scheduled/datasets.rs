@@ -18,7 +18,7 @@ use replication_core::scheduled::{Snapshot, Volume, header, receiver::Preparatio
 use tokio::io::AsyncReadExt as _;
 
 use super::stream::{Process, STALL};
-use crate::Error;
+use crate::{Error, Result};
 
 /// The most written bytes that the bookkeeping of ZFS can explain without any change of data.
 pub(super) const BOOKKEEPING_MAX: u64 = 1 << 20;
@@ -32,7 +32,7 @@ pub(super) async fn call<T: Send + 'static>(
     registry: &Registry,
     volume: &VolumeId,
     work: impl FnOnce(&dyn Datasets, &VolumeId) -> Result<T, PluginError> + Send + 'static,
-) -> Result<T, Error> {
+) -> Result<T> {
     let done = registry.storages.with_plugin(volume, move |plugin, volume| {
         work(plugin.datasets().ok_or_else(|| not_zfs(volume.storage()))?, volume)
     });
@@ -46,7 +46,7 @@ fn not_zfs(storage: &str) -> PluginError {
     }
 }
 
-async fn list_storage(registry: &Registry, vmid: Vmid, name: &str) -> Result<Vec<Volume>, Error> {
+async fn list_storage(registry: &Registry, vmid: Vmid, name: &str) -> Result<Vec<Volume>> {
     let (storage, name) = (registry.storages.storage(name).await?, name.to_owned());
     let found = storage.call(move |plugin| plugin.datasets().ok_or_else(|| not_zfs(&name))?.histories(vmid));
     Ok(found.await?.into_iter().map(convert).collect())
@@ -74,7 +74,7 @@ pub(super) async fn list(
     registry: &Registry,
     vmid: Vmid,
     storages: &BTreeSet<String>,
-) -> Result<Vec<Volume>, Error> {
+) -> Result<Vec<Volume>> {
     let mut found = Vec::new();
     for name in storages {
         found.extend(list_storage(registry, vmid, name).await?);
@@ -87,7 +87,7 @@ pub(super) async fn list_all(
     registry: &Registry,
     vmid: Vmid,
     required: &BTreeSet<String>,
-) -> Result<Vec<Volume>, Error> {
+) -> Result<Vec<Volume>> {
     let (mut found, storages) =
         (list(registry, vmid, required).await?, registry.storages.storage_config().await?);
     for entry in storages.all() {
@@ -105,21 +105,13 @@ pub(super) async fn list_all(
 }
 
 /// One of a guest's volumes; `None` if it does not exist.
-pub(super) async fn find(
-    registry: &Registry,
-    vmid: Vmid,
-    volume: &VolumeId,
-) -> Result<Option<Volume>, Error> {
+pub(super) async fn find(registry: &Registry, vmid: Vmid, volume: &VolumeId) -> Result<Option<Volume>> {
     let id = volume.without_base().to_string();
     Ok(list_storage(registry, vmid, volume.storage()).await?.into_iter().find(|found| found.id == id))
 }
 
 /// When a volume's snapshot was taken; `None` if either does not exist.
-pub(super) async fn snapshot_time(
-    registry: &Registry,
-    volume: &VolumeId,
-    name: &str,
-) -> Result<Option<u64>, Error> {
+pub(super) async fn snapshot_time(registry: &Registry, volume: &VolumeId, name: &str) -> Result<Option<u64>> {
     let Some(owner) = volume.owner() else { return Ok(None) };
     let histories = call(registry, volume, move |zfs, _| zfs.histories(owner)).await?;
     let history = histories.into_iter().find(|history| history.volume == volume.without_base());
@@ -133,7 +125,7 @@ pub(super) async fn discount_bookkeeping(
     registry: &Registry,
     volume: &VolumeId,
     found: &mut Volume,
-) -> Result<(), Error> {
+) -> Result<()> {
     let is_little = (1..=BOOKKEEPING_MAX).contains(&found.written_bytes);
     let Some(base) = found.snapshots.last().filter(|_| is_little).map(|last| last.name.clone()) else {
         return Ok(());
@@ -167,7 +159,7 @@ pub(super) fn storages_of<'a>(volumes: impl IntoIterator<Item = &'a VolumeId>) -
 }
 
 /// The ZFS storages that the configuration of one of this node's guests names.
-pub(super) async fn zfs_storages(registry: &Registry, vmid: Vmid) -> Result<BTreeSet<String>, Error> {
+pub(super) async fn zfs_storages(registry: &Registry, vmid: Vmid) -> Result<BTreeSet<String>> {
     let (storages, config) =
         (registry.storages.storage_config().await?, registry.load_config(vmid).await?.config);
     let mut names = storages_of(references::all(&config).iter().filter_map(|one| one.volume()));
@@ -175,7 +167,7 @@ pub(super) async fn zfs_storages(registry: &Registry, vmid: Vmid) -> Result<BTre
     Ok(names)
 }
 
-pub(super) async fn delete_snapshot(registry: &Registry, volume: &VolumeId, name: &str) -> Result<(), Error> {
+pub(super) async fn delete_snapshot(registry: &Registry, volume: &VolumeId, name: &str) -> Result<()> {
     let name = name.to_owned();
     call(registry, volume, move |zfs, volume| zfs.delete_snapshot(volume, &name)).await
 }
@@ -185,7 +177,7 @@ pub(super) async fn delete_snapshots(
     registry: &Registry,
     volumes: &[Volume],
     is_wanted: impl Fn(&str) -> bool,
-) -> Result<Vec<String>, Error> {
+) -> Result<Vec<String>> {
     let mut left = Vec::new();
     for volume in volumes {
         for Snapshot { name, clones, .. } in &volume.snapshots {
@@ -205,7 +197,7 @@ pub(super) async fn prepare(
     vmid: Vmid,
     volume: &VolumeId,
     preparation: Preparation,
-) -> Result<Option<VolumeId>, Error> {
+) -> Result<Option<VolumeId>> {
     let base = match preparation {
         Preparation::Create => return Ok(None),
         Preparation::Delete => return Ok(registry.volumes.free_requested(volume).await.map(|_| None)?),

@@ -10,7 +10,7 @@ use quorate_client::{Priority, Transaction};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{VmConfig, VolumeId},
-    replication::{Job, JobId, Mode, scheduled::Record},
+    replication::{Job, JobId, scheduled::Record},
 };
 use quorate_proto::guest::v1::{self as api, VolumeTransfer, replica_purpose::Purpose};
 use quorate_storage::datasets::is_migration_snapshot;
@@ -28,7 +28,7 @@ use super::{
     turn::Turn,
 };
 use crate::{
-    Error, Replication,
+    Replication, Result,
     error::failed,
     store::{self, Read},
 };
@@ -41,12 +41,13 @@ const DISCARD_PAUSE: Duration = Duration::from_secs(3);
 
 /// The volumes that a migration has sent outside of any job, which an abort must delete.
 pub(super) struct Sent {
-    target: Target,
+    node: String,
+    migration_id: String,
     volumes: Vec<String>,
 }
 
 /// The guest's record, with a state for each job.
-async fn record_with_jobs(registry: &Registry, vmid: Vmid) -> Result<(Record, Vec<Job>), Error> {
+async fn record_with_jobs(registry: &Registry, vmid: Vmid) -> Result<(Record, Vec<Job>)> {
     let mut record = record::read_or_new(registry, vmid, Read::Local).await?.value;
     let jobs = scheduler::parsable_jobs_of(registry, vmid).await?;
     if record.source != registry.node {
@@ -66,7 +67,7 @@ pub(crate) async fn plan(
     vmid: Vmid,
     request: &api::BeginMigrationRequest,
     begun: &mut api::BeginMigrationResponse,
-) -> Result<(), Error> {
+) -> Result<()> {
     let registry = &replication.registry;
     let storages = registry.storages.storage_config().await?;
     let (record, jobs) = record_with_jobs(registry, vmid).await?;
@@ -128,8 +129,8 @@ pub(crate) async fn plan(
         of_job.into_iter().chain([(Purpose::MigrationId(request.migration_id.clone()), others)])
     {
         if !wanted.is_empty() {
-            let target = Target::new(vmid, &request.target, purpose);
-            begun.obstacles.extend(find_obstacle(registry, &target, (&config, &record), &wanted).await);
+            let target = Target::new(registry, vmid, &request.target, purpose);
+            begun.obstacles.extend(find_obstacle(&target, (&config, &record), &wanted).await);
         }
     }
     Ok(())
@@ -138,12 +139,11 @@ pub(crate) async fn plan(
 /// Why the volumes could not be sent to the target. An unreachable target is left to migrationd, which reports it as a temporary
 /// obstacle.
 async fn find_obstacle(
-    registry: &Registry,
-    target: &Target,
+    target: &Target<'_>,
     (config, record): (&VmConfig, &Record),
     wanted: &Wanted,
 ) -> Option<String> {
-    match tokio::time::timeout(CHECK_WAIT, Survey::take(registry, target, config, wanted)).await.ok()? {
+    match tokio::time::timeout(CHECK_WAIT, Survey::take(target, config, wanted)).await.ok()? {
         Ok(mut survey) => {
             survey.record.clone_from(record);
             survey.run().check().err().map(|obstacle| obstacle.to_string())
@@ -164,7 +164,7 @@ pub(super) async fn begin_sending(
     replication: &Replication,
     vmid: Vmid,
     request: &api::SendVolumesRequest,
-) -> Result<Turn, Error> {
+) -> Result<Turn> {
     let registry = &replication.registry;
     let _guest_lock = registry.lock_guest(vmid).await;
     let loaded = registry.load_latest_config(vmid).await?;
@@ -187,12 +187,12 @@ pub(super) async fn send(
     turn: &Turn,
     request: &api::SendVolumesRequest,
     report: &Report,
-) -> Result<(), Error> {
+) -> Result<()> {
     let (registry, vmid) = (&replication.registry, turn.vmid);
     let target = |purpose| Target {
         network: request.network.clone(),
         bytes_per_second: Some(request.bytes_per_second).filter(|limit| *limit > 0),
-        ..Target::new(vmid, &request.target, purpose)
+        ..Target::new(registry, vmid, &request.target, purpose)
     };
     let migration = Some(request.migration_id.as_str());
     let mut others = Wanted::new();
@@ -204,7 +204,7 @@ pub(super) async fn send(
         scheduler::store_states(registry, vmid, &jobs).await?;
         let (replicated, _) = job_volumes(registry, vmid, &registry.load_config(vmid).await?.config).await?;
         report.log(format!("running replication job {}", JobId { vmid, number }));
-        Transfer { registry, turn, target: target(Purpose::Job(number)), migration, volumes: None, report }
+        Transfer { turn, target: target(Purpose::Job(number)), migration, volumes: None, report }
             .run()
             .await?;
         others.retain(|id, volume| replicated.get(id) != Some(volume));
@@ -213,9 +213,10 @@ pub(super) async fn send(
         return Ok(());
     }
     let target = target(Purpose::MigrationId(request.migration_id.clone()));
-    let sent = Sent { target: target.clone(), volumes: others.keys().cloned().collect() };
+    let (node, migration_id) = (request.target.clone(), request.migration_id.clone());
+    let sent = Sent { node, migration_id, volumes: others.keys().cloned().collect() };
     replication.scheduled.sent.lock().insert(vmid, sent);
-    Transfer { registry, turn, target, migration, volumes: Some(others), report }.run().await
+    Transfer { turn, target, migration, volumes: Some(others), report }.run().await
 }
 
 /// Adds the reversal of the job to the transaction that moves the guest. The caller holds the guest lock.
@@ -224,7 +225,7 @@ pub(crate) async fn commit(
     vmid: Vmid,
     target: &str,
     transaction: &mut Transaction,
-) -> Result<(), Error> {
+) -> Result<()> {
     let registry = &replication.registry;
     // From here on, the target's journal deletes the sent volumes after an abort.
     replication.scheduled.sent.lock().remove(&vmid);
@@ -244,7 +245,8 @@ pub(crate) async fn commit(
     let mut kept = job_to(&record, target).and_then(|number| record.jobs[&number].replica.clone());
     kept.iter_mut().for_each(|replica| replica.volumes.retain(|id| wanted.contains_key(id)));
     let next = Record { rollback: None, ..record.migrated(target, kept) };
-    store::put_record(registry, transaction, (Mode::Scheduled, vmid), next.print(), stored.version).await
+    store::put_scheduled(transaction, vmid, &next, stored.version);
+    Ok(())
 }
 
 /// Cleans up in the background, on the source after an abort and on the target after the commit.
@@ -262,12 +264,12 @@ pub fn clean_up_snapshots(replication: &Arc<Replication>, vmid: Vmid) {
             );
         }
         if let Some(sent) = sent {
-            discard(&replication.registry, sent).await;
+            discard(&replication.registry, vmid, sent).await;
         }
     });
 }
 
-async fn delete_own_snapshots(replication: &Replication, vmid: Vmid) -> Result<(), Error> {
+async fn delete_own_snapshots(replication: &Replication, vmid: Vmid) -> Result<()> {
     let registry = &replication.registry;
     let names = datasets::zfs_storages(registry, vmid).await?;
     let has_any = |volume: &replication_core::scheduled::Volume| {
@@ -286,10 +288,11 @@ async fn delete_own_snapshots(replication: &Replication, vmid: Vmid) -> Result<(
     datasets::delete_snapshots(registry, &volumes, is_migration_snapshot).await.map(drop)
 }
 
-async fn discard(registry: &Registry, Sent { target, volumes }: Sent) {
+async fn discard(registry: &Registry, vmid: Vmid, Sent { node, migration_id, volumes }: Sent) {
+    let target = Target::new(registry, vmid, &node, Purpose::MigrationId(migration_id));
     let mut left = Vec::new();
     for _ in 0..DISCARD_ATTEMPTS {
-        match target.delete(registry, volumes.clone()).await {
+        match target.delete(volumes.clone()).await {
             Ok(causes) => {
                 left = causes;
                 break;
@@ -299,7 +302,7 @@ async fn discard(registry: &Registry, Sent { target, volumes }: Sent) {
         tokio::time::sleep(DISCARD_PAUSE).await;
     }
     for cause in left {
-        let message = format!("guest {}: after its migration was aborted, {cause}", target.vmid);
+        let message = format!("guest {vmid}: after its migration was aborted, {cause}");
         registry.cluster_log(Priority::Warning, message).await;
     }
 }

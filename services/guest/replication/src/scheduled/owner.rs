@@ -14,7 +14,7 @@ use replication_core::scheduled::{Volume, receiver};
 
 use super::{busy, datasets, record, scheduler, takeover, target::Target};
 use crate::{
-    Error, Replication,
+    Replication, Result,
     error::rejected,
     store::{self, Read},
 };
@@ -26,7 +26,7 @@ const SYNC_CLOCK_SLACK_SECONDS: u64 = 60;
 
 /// Completes a takeover, or a move of the configuration by hand: reverses the job, and reverts all volumes to the recorded
 /// snapshot. The caller has just read the configuration linearizably.
-pub async fn settle_takeover(replication: &Replication, vmid: Vmid) -> Result<(), Error> {
+pub async fn settle_takeover(replication: &Replication, vmid: Vmid) -> Result<()> {
     let registry = &replication.registry;
     let record = store::scheduled_record(registry, vmid, Read::Local).await?.map(|stored| stored.value);
     if record.is_some_and(|record| record.source != registry.node || record.rollback.is_some()) {
@@ -39,7 +39,7 @@ pub async fn settle_takeover(replication: &Replication, vmid: Vmid) -> Result<()
 
 /// Fails if a job has run before, the record does not know of that, and its target may have the newer copy. After a restore of
 /// the config store, the guest may have run there last. This precedes each run too, and does not need the guest lock.
-pub(super) async fn check_newest(registry: &Registry, vmid: Vmid) -> Result<(), Error> {
+pub(super) async fn check_newest(registry: &Registry, vmid: Vmid) -> Result<()> {
     let mut jobs = scheduler::parsable_jobs_of(registry, vmid).await?;
     jobs.retain(|job| job.removal.is_none());
     if jobs.is_empty() || registry.is_running(vmid) {
@@ -57,7 +57,7 @@ pub(super) async fn check_newest(registry: &Registry, vmid: Vmid) -> Result<(), 
         if ours.iter().all(|volume| volume.times(id).next().is_none()) {
             continue;
         }
-        let mut theirs = Target::of_job(id, node).list(registry, storages).await;
+        let mut theirs = Target::of_job(registry, id, node).list(storages).await;
         // So few bytes may be only the bookkeeping of ZFS. If they are data, a run still preserves them.
         for copy in theirs.iter_mut().flatten().filter(|copy| copy.written_bytes <= datasets::BOOKKEEPING_MAX)
         {
@@ -87,7 +87,7 @@ pub(super) async fn check_newest(registry: &Registry, vmid: Vmid) -> Result<(), 
     Ok(())
 }
 
-async fn complete_takeover(replication: &Replication, vmid: Vmid) -> Result<(), Error> {
+async fn complete_takeover(replication: &Replication, vmid: Vmid) -> Result<()> {
     let registry = &replication.registry;
     // The mirror of an uncommitted migration has left any part of its writes in the volumes.
     if registry.hung(vmid).is_some() || registry.vm(vmid).is_some_and(|vm| vm.run_state().incoming.is_some())
@@ -142,7 +142,7 @@ async fn revert(
     volume: &VolumeId,
     replica: &Replica,
     is_required: bool,
-) -> Result<(), Error> {
+) -> Result<()> {
     let mut found = datasets::find(registry, vmid, volume).await?;
     if let Some(found) = &mut found
         && let Err(error) = datasets::discount_bookkeeping(registry, volume, found).await
@@ -174,11 +174,7 @@ async fn revert(
 }
 
 /// Ends a running transfer, and withdraws from all replicas these volumes, which are about to be deleted, replaced or reverted.
-pub(crate) async fn before_write(
-    replication: &Replication,
-    vmid: Vmid,
-    volumes: &[VolumeId],
-) -> Result<(), Error> {
+pub(crate) async fn before_write(replication: &Replication, vmid: Vmid, volumes: &[VolumeId]) -> Result<()> {
     let registry = &replication.registry;
     if volumes.is_empty() || store::scheduled_record(registry, vmid, Read::Local).await?.is_none() {
         return Ok(());
@@ -208,12 +204,7 @@ pub async fn before_snapshot_deletion(replication: &Replication, vmid: Vmid, nam
 
 /// Rejects the use of a snapshot whose volumes have an earlier one of that name instead. A failover leaves the earlier one if the
 /// snapshot was deleted and taken again after the last run.
-pub async fn check_snapshot(
-    registry: &Registry,
-    vmid: Vmid,
-    name: &str,
-    section: &VmConfig,
-) -> Result<(), Error> {
+pub async fn check_snapshot(registry: &Registry, vmid: Vmid, name: &str, section: &VmConfig) -> Result<()> {
     let is_sync = store::sync_record(registry, vmid, Read::Local).await?.is_some();
     let slack = if is_sync { SYNC_CLOCK_SLACK_SECONDS } else { CLOCK_SLACK_SECONDS };
     let (storages, taken) = (registry.storages.storage_config().await?, section.number("snaptime", 0));

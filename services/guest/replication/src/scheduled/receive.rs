@@ -31,7 +31,7 @@ use super::{
     turn::Turn,
 };
 use crate::{
-    Error, Replication,
+    Replication, Result,
     error::{failed, invalid_field, wrong_role},
     peer,
     store::{self, Read},
@@ -47,7 +47,7 @@ pub(super) struct Permit {
 }
 
 /// Fails unless the caller owns the guest. Returns the ID of the migration that has locked it.
-async fn check_owner(registry: &Registry, vmid: Vmid, caller: &str) -> Result<String, Error> {
+async fn check_owner(registry: &Registry, vmid: Vmid, caller: &str) -> Result<String> {
     let found = owner(registry, vmid).await?;
     if found.node != caller || caller == registry.node {
         return Err(wrong_role(vmid, format!("node '{caller}' does not own it")));
@@ -62,7 +62,7 @@ async fn authorize(
     (vmid, caller): (Vmid, &str),
     purpose: &Purpose,
     writes: bool,
-) -> Result<Option<(JobId, JobState)>, Error> {
+) -> Result<Option<(JobId, JobState)>> {
     let locked_by = check_owner(registry, vmid, caller).await?;
     if registry.vmids_with_process().contains(&vmid) {
         return Err(busy(vmid, "it still has a process on this node"));
@@ -99,7 +99,7 @@ impl Permit {
         (vmid, caller): (u32, &str),
         purpose: Option<api::ReplicaPurpose>,
         writes: bool,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let registry = &replication.registry;
         let vmid = Vmid::try_from(vmid)?;
         let purpose = purpose
@@ -123,7 +123,7 @@ impl Permit {
     }
 
     /// Parses the ID of a volume that is named for the guest, and that no guest of this node uses.
-    async fn volume(&self, registry: &Registry, id: &str) -> Result<VolumeId, Error> {
+    async fn volume(&self, registry: &Registry, id: &str) -> Result<VolumeId> {
         let (volume, vmid): (VolumeId, Vmid) = (id.parse()?, self.turn.vmid);
         if volume.owner() != Some(vmid) || volume.base().is_some() || is_set_aside(volume.name()) {
             return Err(wrong_role(vmid, format!("{volume} is not one of its volumes")));
@@ -148,7 +148,7 @@ pub(super) async fn list(
     registry: &Registry,
     caller: &str,
     request: api::ListReplicaSnapshotsRequest,
-) -> Result<Vec<Volume>, Error> {
+) -> Result<Vec<Volume>> {
     let vmid = Vmid::try_from(request.vmid)?;
     check_owner(registry, vmid, caller).await?;
     datasets::list_all(registry, vmid, &BTreeSet::from_iter(request.storages)).await
@@ -160,7 +160,7 @@ pub(super) async fn receive(
     permit: &Permit,
     request: api::ReceiveReplicaRequest,
     announce: impl FnOnce(Response),
-) -> Result<u64, Error> {
+) -> Result<u64> {
     let registry = &replication.registry;
     let (turn, vmid) = (&permit.turn, permit.turn.vmid);
     let volume = permit.volume(registry, &request.volume_id).await?;
@@ -209,7 +209,7 @@ async fn make_ready(
     permit: &Permit,
     volume: &VolumeId,
     base: Option<u64>,
-) -> Result<Option<VolumeId>, Error> {
+) -> Result<Option<VolumeId>> {
     let registry = &replication.registry;
     let (vmid, id) = (permit.turn.vmid, volume.to_string());
     let mut found = datasets::find(registry, vmid, volume).await?;
@@ -238,7 +238,7 @@ async fn make_ready(
 }
 
 /// Rejects a stream that would not fit, because a full pool would also pause the guests of this node.
-async fn check_space(registry: &Registry, volume: &VolumeId, bytes: u64) -> Result<(), Error> {
+async fn check_space(registry: &Registry, volume: &VolumeId, bytes: u64) -> Result<()> {
     let free = registry.storages.with_plugin(volume, |plugin, _| plugin.status()).await?.free_bytes;
     if bytes <= free {
         return Ok(());
@@ -261,7 +261,7 @@ pub(super) async fn prune(
     replication: &Replication,
     caller: &str,
     request: api::PruneReplicaRequest,
-) -> Result<api::PruneReplicaResponse, Error> {
+) -> Result<api::PruneReplicaResponse> {
     let registry = &replication.registry;
     let permit = Permit::obtain(replication, (request.vmid, caller), request.purpose, true).await?;
     let (volume, mut left) = (permit.volume(registry, &request.volume_id).await?, Vec::new());
@@ -288,7 +288,7 @@ pub(super) async fn delete(
     replication: &Replication,
     caller: &str,
     request: api::DeleteReplicaVolumesRequest,
-) -> Result<api::DeleteReplicaVolumesResponse, Error> {
+) -> Result<api::DeleteReplicaVolumesResponse> {
     let permit = Permit::obtain(replication, (request.vmid, caller), request.purpose, false).await?;
     let mut left = Vec::new();
     for id in &request.volume_ids {
@@ -300,7 +300,7 @@ pub(super) async fn delete(
     Ok(api::DeleteReplicaVolumesResponse { left_over: left })
 }
 
-async fn delete_volume(replication: &Replication, permit: &Permit, id: &str) -> Result<(), Error> {
+async fn delete_volume(replication: &Replication, permit: &Permit, id: &str) -> Result<()> {
     let registry = &replication.registry;
     let (volume, vmid) = (permit.volume(registry, id).await?, permit.turn.vmid);
     let Some(mut found) = datasets::find(registry, vmid, &volume).await? else { return Ok(()) };

@@ -10,7 +10,7 @@ use quorate_types::Vmid;
 
 use super::busy;
 use crate::{
-    Error,
+    Result,
     store::{self, Read, Stored},
 };
 
@@ -21,8 +21,8 @@ const ATTEMPTS: usize = 5;
 pub(super) async fn update(
     registry: &Registry,
     vmid: Vmid,
-    change: impl Fn(&mut Record) -> Result<(), Error>,
-) -> Result<Option<Record>, Error> {
+    change: impl Fn(&mut Record) -> Result<()>,
+) -> Result<Option<Record>> {
     for _ in 0..ATTEMPTS {
         let Some(stored) = store::scheduled_record(registry, vmid, Read::Latest).await? else {
             return Ok(None);
@@ -43,7 +43,7 @@ pub(super) async fn update_job(
     registry: &Registry,
     (id, target): (JobId, &str),
     change: impl Fn(&mut JobState),
-) -> Result<(), Error> {
+) -> Result<()> {
     let gone = || busy(id.vmid, format!("job {id} no longer replicates from this node to node '{target}'"));
     let updated = update(registry, id.vmid, |record| {
         let is_ours = record.source == registry.node;
@@ -54,11 +54,7 @@ pub(super) async fn update_job(
 }
 
 /// Removes these volumes from a job's recorded replica, so that no failover uses them. That also makes the job due.
-pub(super) async fn withdraw(
-    registry: &Registry,
-    job: (JobId, &str),
-    volumes: &[String],
-) -> Result<(), Error> {
+pub(super) async fn withdraw(registry: &Registry, job: (JobId, &str), volumes: &[String]) -> Result<()> {
     let withdraw = |replica: &mut Replica| replica.volumes.retain(|id| !volumes.contains(id));
     update_job(registry, job, |state| state.replica.iter_mut().for_each(withdraw)).await
 }
@@ -70,13 +66,16 @@ pub(super) async fn write(
     record: &Record,
     version: u64,
     mut transaction: Transaction,
-) -> Result<bool, Error> {
-    store::put_record(registry, &mut transaction, (Mode::Scheduled, vmid), record.print(), version).await?;
+) -> Result<bool> {
+    if version == 0 {
+        store::ensure_directory(registry, Mode::Scheduled).await?;
+    }
+    store::put_scheduled(&mut transaction, vmid, record, version);
     commit(registry, transaction).await
 }
 
 /// Returns `false` if another write was first.
-pub(super) async fn commit(registry: &Registry, transaction: Transaction) -> Result<bool, Error> {
+pub(super) async fn commit(registry: &Registry, transaction: Transaction) -> Result<bool> {
     match registry.store.transact(transaction).await {
         Ok(_) => Ok(true),
         Err(error) if error.is_conflict() => Ok(false),
@@ -85,7 +84,7 @@ pub(super) async fn commit(registry: &Registry, transaction: Transaction) -> Res
 }
 
 /// The record of a guest that this node owns, or the one that it would get.
-pub(super) async fn read_or_new(registry: &Registry, vmid: Vmid, how: Read) -> Result<Stored<Record>, Error> {
+pub(super) async fn read_or_new(registry: &Registry, vmid: Vmid, how: Read) -> Result<Stored<Record>> {
     let stored = store::scheduled_record(registry, vmid, how).await?;
     Ok(stored.unwrap_or_else(|| Stored { value: Record::new(&registry.node), version: 0 }))
 }

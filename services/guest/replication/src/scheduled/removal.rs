@@ -21,7 +21,7 @@ use super::{
     turn::Turn,
 };
 use crate::{
-    Error, Replication, files,
+    Replication, Result, files,
     store::{self, Read},
 };
 
@@ -29,19 +29,19 @@ use crate::{
 const DESTROY_WAIT: Duration = Duration::from_secs(60);
 
 /// Deletes a job's volumes on its target, and returns why some stay.
-async fn delete_replica(registry: &Registry, id: JobId, node: &str) -> Result<Vec<String>, Error> {
+async fn delete_replica(registry: &Registry, id: JobId, node: &str) -> Result<Vec<String>> {
     record::update_job(registry, (id, node), |state| state.replica = None).await?;
     let config = registry.load_latest_config(id.vmid).await?.config;
     let (wanted, _) = job_volumes(registry, id.vmid, &config).await?;
-    let target = Target::of_job(id, node);
-    let survey = Survey::take(registry, &target, &config, &wanted).await?;
+    let target = Target::of_job(registry, id, node);
+    let survey = Survey::take(&target, &config, &wanted).await?;
     let copies = survey.run().copies(id);
     let unproven =
         survey.target.iter().filter(|copy| wanted.contains_key(&copy.id) && !copies.contains(&copy.id));
     let mut left: Vec<String> = unproven
         .map(|copy| format!("{} stays on node '{node}': it may have data that the guest lacks", copy.id))
         .collect();
-    left.extend(target.delete(registry, copies).await?);
+    left.extend(target.delete(copies).await?);
     Ok(left)
 }
 
@@ -75,7 +75,7 @@ pub(super) async fn delete_snapshots(
     registry: &Registry,
     id: JobId,
     required: &BTreeSet<String>,
-) -> Result<Vec<String>, Error> {
+) -> Result<Vec<String>> {
     let volumes = datasets::list_all(registry, id.vmid, required).await?;
     datasets::delete_snapshots(registry, &volumes, |name| {
         JobId::of_snapshot(name).is_some_and(|(job, _)| job == id)
@@ -84,12 +84,7 @@ pub(super) async fn delete_snapshots(
 }
 
 /// Cleans up after a job that is marked for removal or has left the file, and then deletes it.
-pub(super) async fn remove(
-    registry: &Registry,
-    turn: &Turn,
-    id: JobId,
-    removal: Removal,
-) -> Result<(), Error> {
+pub(super) async fn remove(registry: &Registry, turn: &Turn, id: JobId, removal: Removal) -> Result<()> {
     let vmid = id.vmid;
     let config = registry.load_latest_config(vmid).await?.config;
     // The replica may be about to become the guest's only copy.
@@ -122,7 +117,7 @@ pub(super) async fn remove(
 }
 
 /// Deletes the section and the state in one transaction.
-async fn forget(registry: &Registry, id: JobId) -> Result<(), Error> {
+async fn forget(registry: &Registry, id: JobId) -> Result<()> {
     let (mut jobs, mut transaction) = (store::jobs(registry, Read::Latest).await?, Transaction::default());
     let is_marked = jobs.value.jobs().iter().any(|job| job.id == id && job.removal.is_some());
     if jobs.value.contains(id) && !is_marked {

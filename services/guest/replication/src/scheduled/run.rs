@@ -29,7 +29,7 @@ use super::{
     turn::Turn,
 };
 use crate::{
-    Error,
+    Result,
     error::{failed, rejected},
     store::{self, Read},
 };
@@ -50,19 +50,14 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub(super) async fn take(
-        registry: &Registry,
-        target: &Target,
-        config: &VmConfig,
-        wanted: &Wanted,
-    ) -> Result<Self, Error> {
-        let vmid = target.vmid;
+    pub(super) async fn take(target: &Target<'_>, config: &VmConfig, wanted: &Wanted) -> Result<Self> {
+        let (registry, vmid) = (target.registry, target.vmid);
         let record = record::read_or_new(registry, vmid, Read::Latest).await?.value;
         let theirs: Vec<VolumeId> = wanted.keys().map(|id| id.parse()).collect::<Result<_, _>>()?;
         Ok(Self {
             record,
             listed: config.snapshots().map(|(name, _)| name.to_owned()).collect(),
-            target: target.list(registry, datasets::storages_of(&theirs)).await?,
+            target: target.list(datasets::storages_of(&theirs)).await?,
             source: list_source(registry, vmid, wanted).await?,
             job: target.job().map(|(id, _)| id),
         })
@@ -80,7 +75,7 @@ impl Survey {
 }
 
 /// Those of the wanted volumes that exist.
-async fn list_source(registry: &Registry, vmid: Vmid, wanted: &Wanted) -> Result<Vec<Volume>, Error> {
+async fn list_source(registry: &Registry, vmid: Vmid, wanted: &Wanted) -> Result<Vec<Volume>> {
     let found = datasets::list(registry, vmid, &datasets::storages_of(wanted.values())).await?;
     let renamed = |(id, volume): (&String, &VolumeId)| {
         Some(Volume { id: id.clone(), ..found.iter().find(|one| one.id == volume.to_string())?.clone() })
@@ -93,7 +88,7 @@ pub(super) async fn job_volumes(
     registry: &Registry,
     vmid: Vmid,
     config: &VmConfig,
-) -> Result<(Wanted, Vec<String>), Error> {
+) -> Result<(Wanted, Vec<String>)> {
     let storages = registry.storages.storage_config().await?;
     let (mut wanted, mut obstacles) = (Wanted::new(), Vec::new());
     for selected in store::selection(registry, vmid, config).await?.volumes {
@@ -109,9 +104,8 @@ pub(super) async fn job_volumes(
 
 /// One run, with its target and its log.
 pub(super) struct Transfer<'a> {
-    pub(super) registry: &'a Registry,
     pub(super) turn: &'a Turn,
-    pub(super) target: Target,
+    pub(super) target: Target<'a>,
     /// The migration that has locked the guest.
     pub(super) migration: Option<&'a str>,
     /// The volumes; `None` for those of the job.
@@ -121,9 +115,9 @@ pub(super) struct Transfer<'a> {
 
 impl Transfer<'_> {
     /// The guest's configuration, and the volumes to send.
-    async fn load(&self) -> Result<(VmConfig, Wanted), Error> {
+    async fn load(&self) -> Result<(VmConfig, Wanted)> {
         let vmid = self.target.vmid;
-        let config = self.registry.load_latest_config(vmid).await?.config;
+        let config = self.target.registry.load_latest_config(vmid).await?.config;
         match (self.migration, config.lock()) {
             (Some(id), _) if config.get(MIGRATION_ID) == Some(id) => {}
             (Some(id), _) => return Err(busy(vmid, format!("migration '{id}' has ended"))),
@@ -135,7 +129,7 @@ impl Transfer<'_> {
         if let Some(wanted) = &self.volumes {
             return Ok((config, wanted.clone()));
         }
-        let (wanted, obstacles) = job_volumes(self.registry, vmid, &config).await?;
+        let (wanted, obstacles) = job_volumes(self.target.registry, vmid, &config).await?;
         // A migration copies the others by itself.
         if !obstacles.is_empty() && self.migration.is_none() {
             return Err(rejected(vmid, Reason::ReplicationUnsupported, obstacles.join("; ")));
@@ -144,10 +138,10 @@ impl Transfer<'_> {
     }
 
     /// Brings the target up to date. For a job, that is recorded.
-    pub(super) async fn run(&self) -> Result<(), Error> {
-        let (registry, vmid, began) = (self.registry, self.target.vmid, Instant::now());
+    pub(super) async fn run(&self) -> Result<()> {
+        let (registry, vmid, began) = (self.target.registry, self.target.vmid, Instant::now());
         let (config, wanted) = self.turn.run(self.load()).await?;
-        let mut survey = self.turn.run(Survey::take(registry, &self.target, &config, &wanted)).await?;
+        let mut survey = self.turn.run(Survey::take(&self.target, &config, &wanted)).await?;
         if survey.record.source != registry.node || survey.record.rollback.is_some() {
             return Err(busy(vmid, "its takeover by this node is not complete"));
         }
@@ -196,7 +190,7 @@ impl Transfer<'_> {
         mut steps: Vec<Step>,
         wanted: &Wanted,
         (replica, began): (Replica, Instant),
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let mut streams = Vec::new();
         for step in &steps {
             if let Step::Send { volume, base, snapshot } = step {
@@ -241,16 +235,17 @@ impl Transfer<'_> {
         volume: &VolumeId,
         base: Option<Snapshot>,
         snapshot: Snapshot,
-    ) -> Result<Outgoing, Error> {
+    ) -> Result<Outgoing> {
         let (from, to) = (base.as_ref().map(|base| base.name.clone()), snapshot.name.clone());
-        let opened =
-            datasets::call(self.registry, volume, move |zfs, volume| zfs.send(volume, from.as_deref(), &to));
+        let opened = datasets::call(self.target.registry, volume, move |zfs, volume| {
+            zfs.send(volume, from.as_deref(), &to)
+        });
         let (command, estimated_bytes) = opened.await?;
         self.report.expect_bytes(estimated_bytes);
         Ok(Outgoing { volume: id.to_owned(), base, snapshot, command, estimated_bytes })
     }
 
-    async fn send(&self, outgoing: Outgoing) -> Result<(), Error> {
+    async fn send(&self, outgoing: Outgoing) -> Result<()> {
         let Outgoing { volume, base, snapshot, .. } = &outgoing;
         let what = format!("{volume}@{}", snapshot.name);
         let how = base
@@ -259,20 +254,21 @@ impl Transfer<'_> {
         let names = base.iter().chain([snapshot]).map(|one| one.name.clone()).collect();
         self.report.log(format!("sending {what} {how}"));
         *self.turn.sending.lock() = names;
-        let sent = self.target.send(self.registry, self.turn, outgoing, self.report).await;
+        let sent = self.target.send(self.turn, outgoing, self.report).await;
         self.turn.sending.lock().clear();
         self.report.log(format!("sent {what}: {} bytes", sent?));
         Ok(())
     }
 
-    async fn record(&self, replica: &Replica, began: Instant) -> Result<(), Error> {
+    async fn record(&self, replica: &Replica, began: Instant) -> Result<()> {
         let Some(job) = self.target.job() else { return Ok(()) };
         self.turn.check().await?;
-        record::update_job(self.registry, job, |state| state.succeed(replica.clone(), millis(began))).await
+        record::update_job(self.target.registry, job, |state| state.succeed(replica.clone(), millis(began)))
+            .await
     }
 
-    async fn clean(&self, step: Step, wanted: &Wanted) -> Result<(), Error> {
-        let (registry, turn) = (self.registry, self.turn);
+    async fn clean(&self, step: Step, wanted: &Wanted) -> Result<()> {
+        let (registry, turn) = (self.target.registry, self.turn);
         turn.check().await?;
         let left = match step {
             Step::Withdraw(volumes) => {
@@ -281,11 +277,9 @@ impl Transfer<'_> {
             }
             Step::Delete(volumes) => {
                 self.report.log(format!("deleting the obsolete copies of {}", volumes.join(", ")));
-                turn.run(self.target.delete(registry, volumes)).await?
+                turn.run(self.target.delete(volumes)).await?
             }
-            Step::PruneTarget(volume, snapshots) => {
-                turn.run(self.target.prune(registry, volume, snapshots)).await?
-            }
+            Step::PruneTarget(volume, snapshots) => turn.run(self.target.prune(volume, snapshots)).await?,
             Step::PruneSource(volume, snapshots) => {
                 for snapshot in snapshots {
                     datasets::delete_snapshot(registry, &wanted[&volume], &snapshot.name).await?;

@@ -30,7 +30,7 @@ use super::{
     record, removal,
 };
 use crate::{
-    Error, Replication,
+    Replication, Result,
     error::warn,
     store::{self, Read},
 };
@@ -106,7 +106,7 @@ fn jobs_of(config: &Config, vmid: Vmid) -> Vec<Job> {
 }
 
 /// A guest's valid scheduled jobs in this node's copy of `replication.cfg`. A malformed file has none.
-pub(super) async fn parsable_jobs_of(registry: &Registry, vmid: Vmid) -> Result<Vec<Job>, Error> {
+pub(super) async fn parsable_jobs_of(registry: &Registry, vmid: Vmid) -> Result<Vec<Job>> {
     Ok(store::parsable_jobs(registry).await?.map(|file| jobs_of(&file.value, vmid)).unwrap_or_default())
 }
 
@@ -122,7 +122,7 @@ pub(super) fn add_states(record: &mut Record, jobs: &[Job]) {
 }
 
 /// Stores the states of the new jobs of one of this node's guests, and returns its record.
-pub(super) async fn store_states(registry: &Registry, vmid: Vmid, jobs: &[Job]) -> Result<Record, Error> {
+pub(super) async fn store_states(registry: &Registry, vmid: Vmid, jobs: &[Job]) -> Result<Record> {
     let stored = record::read_or_new(registry, vmid, Read::Local).await?;
     let mut record = stored.value.clone();
     if record.source == registry.node {
@@ -146,7 +146,7 @@ pub(super) async fn store_states(registry: &Registry, vmid: Vmid, jobs: &[Job]) 
 
 impl Scheduler {
     /// Starts what is due, and returns the pause until the next round.
-    async fn round(&mut self) -> Result<Duration, Error> {
+    async fn round(&mut self) -> Result<Duration> {
         let registry = &self.replication.registry.clone();
         self.active.retain(|_, active| !active.task.is_finished());
         let mut file = store::jobs(registry, Read::Local).await?;
@@ -205,7 +205,7 @@ impl Scheduler {
         jobs: &[Job],
         file: &mut Config,
         is_followed: &mut bool,
-    ) -> Result<BTreeMap<JobId, (Option<u64>, Work)>, Error> {
+    ) -> Result<BTreeMap<JobId, (Option<u64>, Work)>> {
         let registry = &self.replication.registry.clone();
         let record = store_states(registry, vmid, jobs).await?;
         let is_moved = record.source != registry.node;

@@ -21,7 +21,7 @@ use super::{
     target::to_api,
     turn::Turn,
 };
-use crate::{Error, Service, peer};
+use crate::{Error, Result, Service, peer};
 
 /// The interval of a migration's progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -64,7 +64,7 @@ impl ScheduledReplicaService for Service {
         // There is room for both messages.
         let (responses, stream) = mpsc::channel(2);
         let serve = async move {
-            let respond = |response: Result<Received, Error>| {
+            let respond = |response: Result<Received>| {
                 let message =
                     response.map(|response| api::ReceiveReplicaResponse { response: Some(response) });
                 let _ = responses.try_send(message.map_err(Status::from));

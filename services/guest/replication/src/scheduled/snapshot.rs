@@ -16,7 +16,7 @@ use quorate_formats::guest::{
 use quorate_types::Vmid;
 
 use super::{datasets, report::Report};
-use crate::Error;
+use crate::{Error, Result};
 
 /// Snapshots the volumes of a guest, whether or not it runs. The caller holds the guest lock. After a failure, some volumes may
 /// have the snapshot.
@@ -26,7 +26,7 @@ pub(super) async fn take(
     volumes: &[VolumeId],
     name: &str,
     report: &Report,
-) -> Result<(), Error> {
+) -> Result<()> {
     if let Some(vm) = registry.vm(vmid) {
         of_vm(registry, (&vm, config), volumes, name, report).await
     } else if registry.containers.get(vmid).is_some() {
@@ -39,7 +39,7 @@ pub(super) async fn take(
 }
 
 /// Whether the guest may be frozen or paused. A backup does both without the guest lock, and a thaw would end its freeze.
-fn check_backup(vmid: Vmid, config: &VmConfig, is_needed: bool) -> Result<bool, Error> {
+fn check_backup(vmid: Vmid, config: &VmConfig, is_needed: bool) -> Result<bool> {
     match config.lock() {
         Some(lock @ "backup") if is_needed => {
             Err(GuestError::Locked { vmid: vmid.get(), lock: lock.to_owned() }.into())
@@ -48,7 +48,7 @@ fn check_backup(vmid: Vmid, config: &VmConfig, is_needed: bool) -> Result<bool, 
     }
 }
 
-async fn create(registry: &Registry, volumes: &[VolumeId], name: &str) -> Result<(), Error> {
+async fn create(registry: &Registry, volumes: &[VolumeId], name: &str) -> Result<()> {
     for storage in datasets::storages_of(volumes) {
         let group: Vec<VolumeId> = volumes.iter().filter(|one| one.storage() == storage).cloned().collect();
         let (first, name) = (group[0].clone(), name.to_owned());
@@ -63,7 +63,7 @@ async fn of_vm(
     volumes: &[VolumeId],
     name: &str,
     report: &Report,
-) -> Result<(), Error> {
+) -> Result<()> {
     // The page cache of such a disk is written in any order.
     let is_unordered =
         drive::drives(config)?.iter().any(|drive| drive.options.get("cache") == Some("unsafe"));
@@ -102,7 +102,7 @@ async fn of_container(
     (vmid, config): (Vmid, &VmConfig),
     volumes: &[VolumeId],
     name: &str,
-) -> Result<(), Error> {
+) -> Result<()> {
     let mut images = Mount::all(config).map_err(GuestError::setting(vmid))?;
     let is_image =
         |volume: &VolumeId| volume.format() == Format::Raw && volumes.contains(&volume.without_base());

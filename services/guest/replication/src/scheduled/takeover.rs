@@ -15,7 +15,7 @@ use replication_core::scheduled::receiver::has_run;
 use serde::{Deserialize, Serialize};
 
 use super::datasets;
-use crate::{Error, error::warn, files};
+use crate::{Result, error::warn, files};
 
 /// The evidence of a takeover. It stays until the guest has migrated away, or this node has received a later replica.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,11 +42,11 @@ fn path(registry: &Registry, vmid: Vmid) -> PathBuf {
     registry.root.replication_dir(vmid).join("takeover.json")
 }
 
-async fn read(registry: &Registry, vmid: Vmid) -> Result<Option<Takeover>, Error> {
+async fn read(registry: &Registry, vmid: Vmid) -> Result<Option<Takeover>> {
     files::read(vmid, path(registry, vmid)).await
 }
 
-async fn write(registry: &Registry, vmid: Vmid, takeover: Takeover) -> Result<(), Error> {
+async fn write(registry: &Registry, vmid: Vmid, takeover: Takeover) -> Result<()> {
     if read(registry, vmid).await?.is_some_and(|last| last >= takeover) {
         return Ok(());
     }
@@ -54,7 +54,7 @@ async fn write(registry: &Registry, vmid: Vmid, takeover: Takeover) -> Result<()
 }
 
 /// Records a takeover, which must happen before the first write to the volumes of `replica`.
-pub(super) async fn note(registry: &Registry, vmid: Vmid, replica: &Replica) -> Result<(), Error> {
+pub(super) async fn note(registry: &Registry, vmid: Vmid, replica: &Replica) -> Result<()> {
     write(registry, vmid, Takeover::of(replica)).await
 }
 
@@ -76,13 +76,13 @@ pub(super) async fn note_newest(registry: &Registry, vmid: Vmid) {
 }
 
 /// Whether the guest may have run on this node since `replica` arrived.
-pub(super) async fn follows(registry: &Registry, vmid: Vmid, replica: &Replica) -> Result<bool, Error> {
+pub(super) async fn follows(registry: &Registry, vmid: Vmid, replica: &Replica) -> Result<bool> {
     Ok(read(registry, vmid).await?.is_some_and(|last| last >= Takeover::of(replica)))
 }
 
 /// Whether the guest may have run on this node since this job last replicated to it. Removes the evidence if a later run has
 /// outdated it. The caller has the turn.
-pub(super) async fn reconcile(registry: &Registry, vmid: Vmid, state: &JobState) -> Result<bool, Error> {
+pub(super) async fn reconcile(registry: &Registry, vmid: Vmid, state: &JobState) -> Result<bool> {
     match read(registry, vmid).await? {
         Some(last) if last.is_outdated_by(state) => forget(registry, vmid).await.map(|()| false),
         last => Ok(last.is_some()),
@@ -90,12 +90,12 @@ pub(super) async fn reconcile(registry: &Registry, vmid: Vmid, state: &JobState)
 }
 
 /// Whether this node's volumes may have writes that no other node has received.
-pub(crate) async fn is_noted(registry: &Registry, vmid: Vmid) -> Result<bool, Error> {
+pub(crate) async fn is_noted(registry: &Registry, vmid: Vmid) -> Result<bool> {
     Ok(read(registry, vmid).await?.is_some())
 }
 
 /// Removes the evidence after the guest has left this node, or at the start of a synchronous job, which has evidence of its own.
-pub(crate) async fn forget(registry: &Registry, vmid: Vmid) -> Result<(), Error> {
+pub(crate) async fn forget(registry: &Registry, vmid: Vmid) -> Result<()> {
     files::remove(path(registry, vmid)).await
 }
 

@@ -25,15 +25,15 @@ use super::{
     stream::{self, Process, STALL},
     turn::Turn,
 };
-use crate::{Error, error::failed, peer};
+use crate::{Error, Result, error::failed, peer};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a sender whose connection has failed waits for the receiver's explanation.
 const EXPLANATION: Duration = Duration::from_secs(5);
 
 /// A node, and why a guest's volumes go there.
-#[derive(Debug, Clone)]
-pub(super) struct Target {
+pub(super) struct Target<'a> {
+    pub(super) registry: &'a Registry,
     pub(super) vmid: Vmid,
     pub(super) node: String,
     pub(super) purpose: Purpose,
@@ -62,14 +62,15 @@ fn from_api(snapshot: api::ReplicaSnapshot) -> Snapshot {
     Snapshot { name, guid, written_bytes, quota_bytes, clones }
 }
 
-impl Target {
-    pub(super) fn new(vmid: Vmid, node: &str, purpose: Purpose) -> Self {
-        Self { vmid, node: node.to_owned(), purpose, network: String::new(), bytes_per_second: None }
+impl<'a> Target<'a> {
+    pub(super) fn new(registry: &'a Registry, vmid: Vmid, node: &str, purpose: Purpose) -> Self {
+        let (node, network) = (node.to_owned(), String::new());
+        Self { registry, vmid, node, purpose, network, bytes_per_second: None }
     }
 
     /// The target of a job.
-    pub(super) fn of_job(id: JobId, node: &str) -> Self {
-        Self::new(id.vmid, node, Purpose::Job(id.number))
+    pub(super) fn of_job(registry: &'a Registry, id: JobId, node: &str) -> Self {
+        Self::new(registry, id.vmid, node, Purpose::Job(id.number))
     }
 
     /// The job and its target node, unless the volumes are sent for a migration.
@@ -78,8 +79,8 @@ impl Target {
         Some((JobId { vmid: self.vmid, number }, &self.node))
     }
 
-    fn client(&self, registry: &Registry) -> Result<ScheduledReplicaServiceClient<DaemonChannel>, Error> {
-        Ok(ScheduledReplicaServiceClient::new(peer::channel(registry, &self.node)?))
+    fn client(&self) -> Result<ScheduledReplicaServiceClient<DaemonChannel>> {
+        Ok(ScheduledReplicaServiceClient::new(peer::channel(self.registry, &self.node)?))
     }
 
     fn purpose(&self) -> Option<api::ReplicaPurpose> {
@@ -92,14 +93,10 @@ impl Target {
     }
 
     /// The guest's volumes there. `storages` must be online.
-    pub(super) async fn list(
-        &self,
-        registry: &Registry,
-        storages: BTreeSet<String>,
-    ) -> Result<Vec<Volume>, Error> {
+    pub(super) async fn list(&self, storages: BTreeSet<String>) -> Result<Vec<Volume>> {
         let request =
             api::ListReplicaSnapshotsRequest { vmid: self.vmid.get(), storages: Vec::from_iter(storages) };
-        let listed = self.client(registry)?.list_replica_snapshots(deadline(request, LIST_TIMEOUT)).await;
+        let listed = self.client()?.list_replica_snapshots(deadline(request, LIST_TIMEOUT)).await;
         let datasets = listed.map_err(|status| self.error(&status))?.into_inner().datasets.into_iter();
         let volume = |dataset: api::list_replica_snapshots_response::Dataset| Volume {
             id: dataset.volume_id,
@@ -111,39 +108,24 @@ impl Target {
     }
 
     /// Deletes snapshots, and returns why some stay.
-    pub(super) async fn prune(
-        &self,
-        registry: &Registry,
-        volume_id: String,
-        snapshots: Vec<Snapshot>,
-    ) -> Result<Vec<String>, Error> {
+    pub(super) async fn prune(&self, volume_id: String, snapshots: Vec<Snapshot>) -> Result<Vec<String>> {
         let snapshots = snapshots.into_iter().map(to_api).collect();
         let request =
             api::PruneReplicaRequest { vmid: self.vmid.get(), purpose: self.purpose(), volume_id, snapshots };
-        let pruned = self.client(registry)?.prune_replica(deadline(request, STALL)).await;
+        let pruned = self.client()?.prune_replica(deadline(request, STALL)).await;
         Ok(pruned.map_err(|status| self.error(&status))?.into_inner().left_over)
     }
 
     /// Deletes volumes, and returns why some stay.
-    pub(super) async fn delete(
-        &self,
-        registry: &Registry,
-        volume_ids: Vec<String>,
-    ) -> Result<Vec<String>, Error> {
+    pub(super) async fn delete(&self, volume_ids: Vec<String>) -> Result<Vec<String>> {
         let request =
             api::DeleteReplicaVolumesRequest { vmid: self.vmid.get(), purpose: self.purpose(), volume_ids };
-        let deleted = self.client(registry)?.delete_replica_volumes(deadline(request, STALL)).await;
+        let deleted = self.client()?.delete_replica_volumes(deadline(request, STALL)).await;
         Ok(deleted.map_err(|status| self.error(&status))?.into_inner().left_over)
     }
 
     /// Sends a snapshot, and returns the size of its stream once it is durable there.
-    pub(super) async fn send(
-        &self,
-        registry: &Registry,
-        turn: &Turn,
-        outgoing: Outgoing,
-        report: &Report,
-    ) -> Result<u64, Error> {
+    pub(super) async fn send(&self, turn: &Turn, outgoing: Outgoing, report: &Report) -> Result<u64> {
         let Outgoing { volume, base, snapshot, command, estimated_bytes } = outgoing;
         let broken = |error: std::io::Error| {
             failed(self.vmid, format!("cannot send {volume} to node '{}': {error}", self.node))
@@ -158,9 +140,9 @@ impl Target {
             network: self.network.clone(),
         };
         let opened = turn.run(async {
-            let address = peer::own_address(registry, &self.network).await?;
+            let address = peer::own_address(self.registry, &self.network).await?;
             // No deadline: the call lasts as long as the stream, and each step has a limit of its own.
-            let called = timeout(STALL, self.client(registry)?.receive_replica(request)).await;
+            let called = timeout(STALL, self.client()?.receive_replica(request)).await;
             let called = called.map_err(|elapsed| broken(elapsed.into()))?;
             let mut responses = called.map_err(|status| self.error(&status))?.into_inner();
             let first =
@@ -171,7 +153,7 @@ impl Target {
             }
             let Ready { endpoint, secret, .. } = &ready;
             let connected =
-                quorate_pki::transfer::send(&registry.root, address, &self.node, endpoint, secret);
+                quorate_pki::transfer::send(&self.registry.root, address, &self.node, endpoint, secret);
             Ok((responses, connected.await.map_err(broken)?))
         });
         let (mut responses, mut connection) = opened.await?;
@@ -206,7 +188,7 @@ impl Target {
         sent
     }
 
-    async fn next(&self, responses: &mut Streaming<api::ReceiveReplicaResponse>) -> Result<Response, Error> {
+    async fn next(&self, responses: &mut Streaming<api::ReceiveReplicaResponse>) -> Result<Response> {
         let message = responses.message().await.map_err(|status| self.error(&status))?;
         message.and_then(|message| message.response).ok_or_else(|| self.ended_early())
     }

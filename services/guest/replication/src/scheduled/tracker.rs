@@ -10,13 +10,13 @@ use guestd_qemu::vm::Vm;
 use quorate_proto::guest::v1::send_volumes_request::Tracker;
 use serde_json::{Value, json};
 
-use crate::{Error, error::failed};
+use crate::{Result, error::failed};
 
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Starts the jobs, and waits until they are paused. The migration's rollback removes them.
-pub(super) async fn start(vm: &Vm, trackers: &[Tracker]) -> Result<(), Error> {
+pub(super) async fn start(vm: &Vm, trackers: &[Tracker]) -> Result<()> {
     let nodes = vm.execute("query-named-block-nodes", json!({ "flat": true })).await?;
     for Tracker { block_node, job, target_node } in trackers {
         let node = nodes.as_array().into_iter().flatten().find(|node| node["node-name"] == *block_node);

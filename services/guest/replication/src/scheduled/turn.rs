@@ -11,7 +11,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
 use super::busy;
-use crate::Error;
+use crate::Result;
 
 type Queue = tokio::sync::Mutex<()>;
 
@@ -74,7 +74,7 @@ impl Turns {
 
 impl Turn {
     /// Awaits `work`, and drops it if the holder is interrupted. It must therefore be safe to cancel at any point.
-    pub(super) async fn run<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    pub(super) async fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => Err(busy(self.vmid, "the transfer was interrupted")),
@@ -83,7 +83,7 @@ impl Turn {
     }
 
     /// Fails if the holder is interrupted.
-    pub(super) async fn check(&self) -> Result<(), Error> {
+    pub(super) async fn check(&self) -> Result<()> {
         self.run(async { Ok(()) }).await
     }
 }

@@ -10,10 +10,7 @@ use guestd_qemu::{
 use guestd_registry::{Change, Registry, Write, Writer, lease};
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::{client::deadline, clock::now, telemetry::chain};
-use quorate_formats::{
-    guest::{VolumeId, start_timeout},
-    replication::Mode,
-};
+use quorate_formats::guest::{VolumeId, start_timeout};
 use quorate_proto::guest::v1::{StartRequest, guest_service_client::GuestServiceClient};
 use replication_core::{
     Cause, Mismatch, Record, Stamp, State,
@@ -31,7 +28,7 @@ use super::{
     state_disks::{self, Unsent},
     volumes,
 };
-use crate::{Error, check_lock, error::failed, peer, store};
+use crate::{Error, Result, check_lock, error::failed, peer, store};
 
 /// How long a killed QEMU may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,11 +40,7 @@ const FIRST_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Executes any action but those that end a round.
-pub(super) async fn execute(
-    step: &Step<'_>,
-    machine: &mut Machine,
-    action: &Action,
-) -> Result<Outcome, Error> {
+pub(super) async fn execute(step: &Step<'_>, machine: &mut Machine, action: &Action) -> Result<Outcome> {
     let (registry, vmid) = (step.registry, step.vmid());
     match action {
         Action::Commit(next) => commit_record(step, next).await?,
@@ -88,7 +81,7 @@ pub(super) async fn execute(
 }
 
 /// Awaits a call to the other node, but abandons it when the VM needs the driver for something else.
-async fn interruptible<T>(step: &Step<'_>, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+async fn interruptible<T>(step: &Step<'_>, work: impl Future<Output = Result<T>>) -> Result<T> {
     let Some(vm) = step.vm else { return work.await };
     let cause = tokio::select! {
         biased;
@@ -100,7 +93,7 @@ async fn interruptible<T>(step: &Step<'_>, work: impl Future<Output = Result<T, 
     Err(failed(step.vmid(), cause))
 }
 
-async fn commit_record(step: &Step<'_>, next: &Record) -> Result<(), Error> {
+async fn commit_record(step: &Step<'_>, next: &Record) -> Result<()> {
     let (registry, stored) = (step.registry, step.stored()?);
     if next.state != State::Current {
         check_no_override(registry, step.vmid(), &stored.value).await?;
@@ -113,7 +106,7 @@ async fn commit_record(step: &Step<'_>, next: &Record) -> Result<(), Error> {
     Ok(())
 }
 
-async fn write_stamp(step: &Step<'_>, stamp: &Stamp) -> Result<(), Error> {
+async fn write_stamp(step: &Step<'_>, stamp: &Stamp) -> Result<()> {
     let (registry, vmid, record) = (step.registry, step.vmid(), &step.stored()?.value);
     // If the stamp omitted a missing volume, that volume's return would make the copy look replaced.
     if let Some(missing) = record.volumes.iter().find(|id| !stamp.volumes.contains_key(*id)) {
@@ -124,7 +117,7 @@ async fn write_stamp(step: &Step<'_>, stamp: &Stamp) -> Result<(), Error> {
 }
 
 /// Moves the config and the record, and has the new primary start a guest that was to run.
-async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
+async fn hand_over(step: &Step<'_>, next: &Record) -> Result<()> {
     let (registry, vmid, target) = (step.registry, step.vmid(), &next.primary);
     let loaded = registry.load_latest_vm_config(vmid).await?;
     // A locked guest stays, because only this node can finish or undo the operation that has locked it.
@@ -157,8 +150,7 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
         check_takeover(step, vm, next).await?;
     }
     let mut record = Transaction::default();
-    store::put_record(registry, &mut record, (Mode::Sync, vmid), next.print(), step.stored()?.version)
-        .await?;
+    store::put_sync(&mut record, vmid, next, step.stored()?.version);
     let (writer, change) =
         (Writer::Failover { vmid, owner: &registry.node }, Change::Move { to: target, config: None });
     registry.write(Write::new(writer, &loaded, change).with(record)).await?;
@@ -174,7 +166,7 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
 
 /// Fails unless the new primary could start the VM. After a failure, the VM retries its request on both copies. The replica stays
 /// current, so the VM continues here once its disk works, or moves once the obstacle is gone.
-async fn check_takeover(step: &Step<'_>, vm: &Vm, next: &Record) -> Result<(), Error> {
+async fn check_takeover(step: &Step<'_>, vm: &Vm, next: &Record) -> Result<()> {
     let (registry, vmid, target) = (step.registry, step.vmid(), &next.primary);
     let obstacle = match inspect_peer(registry, vmid, target, true).await {
         Ok(found) if !found.problem.is_empty() => found.problem,
@@ -197,7 +189,7 @@ async fn check_takeover(step: &Step<'_>, vm: &Vm, next: &Record) -> Result<(), E
 }
 
 /// Fails unless the new primary has a valid copy. Otherwise the guest waits here, where its volumes may yet appear.
-async fn check_other_copy(step: &Step<'_>, next: &Record) -> Result<(), Error> {
+async fn check_other_copy(step: &Step<'_>, next: &Record) -> Result<()> {
     let (registry, vmid, target) = (step.registry, step.vmid(), &next.primary);
     let found = inspect_peer(registry, vmid, target, false).await;
     if found.is_ok_and(|found| found.generation == Some(next.generation)) {
@@ -225,7 +217,7 @@ async fn start_elsewhere(driver: Arc<Driver>, vm: Arc<Vm>, node: String, limit: 
     }
 }
 
-async fn kill(step: &Step<'_>, vm: &Vm) -> Result<(), Error> {
+async fn kill(step: &Step<'_>, vm: &Vm) -> Result<()> {
     vm.expect_exit();
     if step.stored().is_ok_and(|stored| stored.value.primary != step.registry.node) {
         // The guest has moved to the other node, so this QEMU must not write anything more, not even its caches.
@@ -241,7 +233,7 @@ async fn kill(step: &Step<'_>, vm: &Vm) -> Result<(), Error> {
     exited.map_err(|_| failed(vm.vmid, "its QEMU was killed, but has not exited"))
 }
 
-async fn flush_local(registry: &Registry, vm: &Arc<Vm>) -> Result<(), Error> {
+async fn flush_local(registry: &Registry, vm: &Arc<Vm>) -> Result<()> {
     power::flush(vm).await?;
     let nodes = vm.execute("query-named-block-nodes", json!({ "flat": true })).await?;
     for (key, volume) in vm.replication.state().disks {
@@ -258,7 +250,7 @@ async fn flush_local(registry: &Registry, vm: &Arc<Vm>) -> Result<(), Error> {
 
 /// Flushes the replica, and sends the state disks. A restart of the other guestd only delays the sending, and does not make the
 /// replica stale.
-async fn flush_replica(step: &Step<'_>, machine: &mut Machine) -> Result<(), Error> {
+async fn flush_replica(step: &Step<'_>, machine: &mut Machine) -> Result<()> {
     let (vmid, state) = (step.vmid(), step.vm()?.replication.state());
     let export = state.export.as_ref().ok_or_else(|| failed(vmid, "its replica is not attached"))?;
     let is_syncing = step.intent == Intent::Run && step.stored()?.value.state == State::Syncing;

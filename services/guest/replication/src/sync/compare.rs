@@ -24,7 +24,7 @@ use super::{
     driver::Driver,
     peer_error, replica,
 };
-use crate::{Error, Replication, error::failed};
+use crate::{Error, Replication, Result, error::failed};
 
 /// The unit of a comparison.
 pub(super) const BLOCK: u64 = 1 << 20;
@@ -51,7 +51,7 @@ pub(super) async fn hash_replica(
     replication: &Replication,
     caller: &str,
     request: api::HashReplicaRequest,
-) -> Result<api::HashReplicaResponse, Error> {
+) -> Result<api::HashReplicaResponse> {
     let registry = &replication.registry;
     let api::HashReplicaRequest { offset, length, block_bytes, .. } = request;
     let (vmid, block) = (Vmid::try_from(request.vmid)?, u64::from(block_bytes));
@@ -92,7 +92,7 @@ async fn remote_hashes(
     export_id: Option<u64>,
     volume: &VolumeId,
     range: Range<u64>,
-) -> Result<Hashes, Error> {
+) -> Result<Hashes> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     let (node, length) = (&record.replica, range.end - range.start);
     let request = api::HashReplicaRequest {
@@ -125,7 +125,7 @@ fn scan(
     range: Range<u64>,
     hashes: &Hashes,
     mut found: impl FnMut(Range<u64>, &[u8]) -> bool,
-) -> Result<(), Error> {
+) -> Result<()> {
     let mut reader = Reader::open(path, BLOCK).map_err(Error::file(path))?;
     for (block, theirs) in blocks::split(range, BLOCK).zip(hashes) {
         let data = reader.read(&block).map_err(Error::file(path))?;
@@ -142,7 +142,7 @@ pub(super) async fn differences(
     record: &Record,
     volume: &VolumeId,
     range: Range<u64>,
-) -> Result<Vec<u64>, Error> {
+) -> Result<Vec<u64>> {
     let hashes = remote_hashes(driver, record, None, volume, range.clone()).await?;
     let (storage, image) = driver.registry.volumes.open_volume(volume).await?;
     let compare = move || {
@@ -169,7 +169,7 @@ struct Writer {
 
 impl Writer {
     /// Writes the blocks of a window that differ, while the next ones are read. Returns when all are acknowledged. Blocking.
-    fn repair(&mut self, range: Range<u64>, hashes: &Hashes) -> Result<(), Error> {
+    fn repair(&mut self, range: Range<u64>, hashes: &Hashes) -> Result<()> {
         let (vmid, path, end) = (self.driver.vmid, self.path.clone(), range.end);
         let mut connections = std::mem::take(&mut self.connections);
         std::thread::scope(|scope| {
@@ -207,7 +207,7 @@ impl Writer {
 
     /// Counts a write that was queued at `began`, and waits until the rate limit allows the next.
     #[expect(clippy::disallowed_methods, reason = "the rate limit of a thread without a runtime")]
-    fn pace(&mut self, offset: u64, bytes: u64, began: Instant) -> Result<(), Error> {
+    fn pace(&mut self, offset: u64, bytes: u64, began: Instant) -> Result<()> {
         self.written += bytes;
         self.note_progress(offset);
         while !self.cancelled.is_cancelled() {
@@ -234,7 +234,7 @@ pub(super) async fn repair(
     record: &Record,
     export: &Endpoint,
     disks: &[api::ReplicaVolume],
-) -> Result<(), Error> {
+) -> Result<()> {
     let (vmid, cancelled) = (driver.vmid, CancellationToken::new());
     let _cancel = cancelled.clone().drop_guard();
     let (total, mut done, mut written) = (disks.iter().map(|disk| disk.bytes).sum(), 0, 0);

@@ -28,7 +28,7 @@ use super::{
     upkeep, volumes, witness,
 };
 use crate::{
-    Error, Replication,
+    Error, Replication, Result,
     error::{failed, rejected, warn},
     store::{self, Read, Stored},
 };
@@ -99,7 +99,7 @@ pub async fn permit_launch<'a>(
     vmid: Vmid,
     config: &VmConfig,
     purpose: Purpose<'a>,
-) -> Result<LaunchPermit<'a>, Error> {
+) -> Result<LaunchPermit<'a>> {
     let registry = &replication.registry;
     let mut permit = LaunchPermit { purpose, graph: None, driver: None, granted: None, has_retried: false };
     super::ops::guard::check_borrowed(registry, vmid, config).await?;
@@ -143,7 +143,7 @@ impl LaunchPermit<'_> {
     }
 
     /// Runs the core until it grants a launch on these disks.
-    async fn request(&mut self, disks: BTreeMap<String, String>) -> Result<(), Error> {
+    async fn request(&mut self, disks: BTreeMap<String, String>) -> Result<()> {
         let Some((driver, machine)) = &mut self.driver else { return Ok(()) };
         let (vmid, migration_id) = (driver.vmid, self.purpose.migration_id().unwrap_or_default());
         let intent = if self.purpose == Purpose::Run { Intent::Run } else { Intent::Receive };
@@ -164,7 +164,7 @@ impl LaunchPermit<'_> {
     }
 
     /// Records a failed launch. Returns whether to launch again, with a new [graph](Self::graph).
-    pub async fn failed(&mut self) -> Result<bool, Error> {
+    pub async fn failed(&mut self) -> Result<bool> {
         let (Some((driver, machine)), Some(launch)) = (&mut self.driver, self.granted.take()) else {
             return Ok(false);
         };
@@ -180,7 +180,7 @@ impl LaunchPermit<'_> {
     }
 
     /// Records the launch of this QEMU, which is still paused. If that fails, it ends QEMU.
-    pub async fn launched(self, vm: &Arc<Vm>) -> Result<(), Error> {
+    pub async fn launched(self, vm: &Arc<Vm>) -> Result<()> {
         let (Some((driver, mut machine)), Some(launch)) = (self.driver, self.granted) else { return Ok(()) };
         // The permission to launch expires once the core has seen the VM, which may crash before that.
         *machine = Machine { had_vm: self.purpose == Purpose::Run, ..Machine::default() };
@@ -204,7 +204,7 @@ impl LaunchPermit<'_> {
 
 /// Prepares this node's copy for a start or a write. It ends a leftover export, and updates the record if the configuration now
 /// requires other volumes.
-async fn prepare(driver: &Driver, required: BTreeSet<String>) -> Result<(), Error> {
+async fn prepare(driver: &Driver, required: BTreeSet<String>) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     driver.settings.lock().cluster = None;
     upkeep::refresh_cluster(driver).await?;
@@ -232,7 +232,7 @@ async fn prepare(driver: &Driver, required: BTreeSet<String>) -> Result<(), Erro
 }
 
 /// Makes the replica stale before the volumes of a stopped VM change. The caller holds the guest lock.
-pub(crate) async fn allow_write(replication: &Replication, vmid: Vmid) -> Result<WritePermit, Error> {
+pub(crate) async fn allow_write(replication: &Replication, vmid: Vmid) -> Result<WritePermit> {
     let registry = &replication.registry;
     if store::sync_record(registry, vmid, Read::Latest).await?.is_some() {
         let driver = Driver::of(replication, vmid);
@@ -249,7 +249,7 @@ pub(crate) async fn allow_write(replication: &Replication, vmid: Vmid) -> Result
 }
 
 /// Has the core make the replica stale, and marks this node's copy as about to be written without it.
-async fn withdraw(driver: &Arc<Driver>, machine: &mut Machine) -> Result<(), Error> {
+async fn withdraw(driver: &Arc<Driver>, machine: &mut Machine) -> Result<()> {
     let end = Box::pin(round::run(driver, machine, Goal::of(Intent::Write))).await?;
     let stored = store::sync_record(&driver.registry, driver.vmid, Read::Local).await?;
     let (End::Write, Some(stored)) = (end, stored) else { return Err(busy(driver.vmid)) };
@@ -260,7 +260,7 @@ async fn withdraw(driver: &Arc<Driver>, machine: &mut Machine) -> Result<(), Err
 }
 
 /// Returns once the replica is stale and detached. The bitmap stays valid.
-pub(super) async fn suspend(driver: &Arc<Driver>) -> Result<Suspension, Error> {
+pub(super) async fn suspend(driver: &Arc<Driver>) -> Result<Suspension> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     if store::sync_record(registry, vmid, Read::Latest).await?.is_none() {
         return Ok(Suspension(None));
@@ -281,7 +281,7 @@ pub(super) async fn suspend(driver: &Arc<Driver>) -> Result<Suspension, Error> {
 }
 
 /// Runs a round for a suspended replica, and fails if the VM still depends on it.
-async fn detach(driver: &Arc<Driver>) -> Result<OwnedMutexGuard<Machine>, Error> {
+async fn detach(driver: &Arc<Driver>) -> Result<OwnedMutexGuard<Machine>> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     let mut machine = driver.machine.clone().lock_owned().await;
     Box::pin(round::run(driver, &mut machine, Goal::FOLLOW)).await?;
@@ -300,7 +300,7 @@ pub(super) async fn switchover(
     replication: &Replication,
     vmid: Vmid,
     migration_id: &str,
-) -> Result<Stored<Record>, Error> {
+) -> Result<Stored<Record>> {
     let mut hasher = DefaultHasher::new();
     migration_id.hash(&mut hasher);
     let (driver, goal) =

@@ -10,7 +10,7 @@ use quorate_types::Vmid;
 
 use super::{driver::Driver, local, replica, volumes};
 use crate::{
-    Error,
+    Error, Result,
     store::{self, Read},
 };
 
@@ -23,11 +23,7 @@ fn path(node: &str, vmid: Vmid, first_generation: u64) -> String {
 }
 
 /// Adds the request for the replica's deletion to the transaction that destroys the guest.
-pub async fn request_deletion(
-    registry: &Registry,
-    vmid: Vmid,
-    transaction: &mut Transaction,
-) -> Result<(), Error> {
+pub async fn request_deletion(registry: &Registry, vmid: Vmid, transaction: &mut Transaction) -> Result<()> {
     let record = match store::sync_record(registry, vmid, Read::Local).await {
         // With a damaged record, it is unknown which node has the replica.
         Err(Error::Rejected { .. }) => None,
@@ -41,7 +37,7 @@ pub async fn request_deletion(
 }
 
 /// The requests for this node: the guest, and the first generation of its job.
-pub(super) async fn requests(registry: &Registry) -> Result<Vec<(Vmid, u64)>, Error> {
+pub(super) async fn requests(registry: &Registry) -> Result<Vec<(Vmid, u64)>> {
     let parse = |name: &String| {
         let (vmid, generation) = name.strip_prefix(&registry.node)?.strip_prefix('.')?.split_once('.')?;
         Some((vmid.parse().ok()?, generation.parse().ok()?))
@@ -50,7 +46,7 @@ pub(super) async fn requests(registry: &Registry) -> Result<Vec<(Vmid, u64)>, Er
 }
 
 /// Deletes the volumes that such a request names, and then the request.
-pub(super) async fn delete_replica(driver: &Driver) -> Result<(), Error> {
+pub(super) async fn delete_replica(driver: &Driver) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     for (_, generation) in requests(registry).await?.into_iter().filter(|(guest, _)| *guest == vmid) {
         let mut export = driver.export().await;

@@ -34,7 +34,7 @@ use super::{
     status::Status,
     upkeep, witness,
 };
-use crate::{Error, Replication, error::rejected, store};
+use crate::{Replication, Result, error::rejected, store};
 
 /// The pause after a failure to list the guests.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -97,7 +97,7 @@ impl Drivers {
     }
 
     /// Fails once the host has begun to shut down.
-    pub(super) fn check_not_leaving(&self, vmid: Vmid) -> Result<(), Error> {
+    pub(super) fn check_not_leaving(&self, vmid: Vmid) -> Result<()> {
         match self.leaving.is_cancelled() {
             true => Err(rejected(vmid, Reason::ReplicationBusy, "the host is shutting down")),
             false => Ok(()),
@@ -189,7 +189,7 @@ pub(crate) async fn run(replication: &Replication, shutdown: &CancellationToken)
 }
 
 /// The guests with a job, a record, an export or local state.
-async fn known_guests(replication: &Replication) -> Result<BTreeSet<Vmid>, Error> {
+async fn known_guests(replication: &Replication) -> Result<BTreeSet<Vmid>> {
     let registry = &replication.registry;
     let mut vmids = store::recorded_guests(registry, Mode::Sync).await?;
     if let Some(jobs) = store::parsable_jobs(registry).await? {

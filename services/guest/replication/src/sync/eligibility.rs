@@ -20,7 +20,7 @@ use quorate_types::{GuestKind, Reason, Vmid};
 use replication_core::eligibility::{Storage, replicated_disks};
 
 use super::upkeep::{self, Found};
-use crate::{Error, error::rejected, store};
+use crate::{Error, Result, error::rejected, store};
 
 /// The ID of each replicated disk's volume, by its key. An obstacle in the cluster or on the replica's node does not keep the VM
 /// from starting: it only leaves the replica stale.
@@ -28,7 +28,7 @@ pub(super) async fn disks(
     registry: &Registry,
     vmid: Vmid,
     config: &VmConfig,
-) -> Result<BTreeMap<String, String>, Error> {
+) -> Result<BTreeMap<String, String>> {
     let cluster = Cluster { rule: QuorumRule::Majority, is_overridden: false };
     let allows_async_state = allows_async_state(registry, vmid).await?;
     let found = select(registry, (vmid, GuestKind::Vm, config), cluster, None, allows_async_state).await?;
@@ -39,7 +39,7 @@ pub(super) async fn disks(
 }
 
 /// The job's `async-efi-tpm`. It counts as set for an invalid or missing job, so that a mistake in the file does not block a start.
-pub(super) async fn allows_async_state(registry: &Registry, vmid: Vmid) -> Result<bool, Error> {
+pub(super) async fn allows_async_state(registry: &Registry, vmid: Vmid) -> Result<bool> {
     Ok(match upkeep::job(registry, vmid).await? {
         Found::Valid(job) => job.allows_async_state,
         Found::Invalid | Found::Absent => true,
@@ -47,7 +47,7 @@ pub(super) async fn allows_async_state(registry: &Registry, vmid: Vmid) -> Resul
 }
 
 /// Fails if a replicated VM could not start with this configuration, before it is shut down for that.
-pub async fn check_start(registry: &Registry, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+pub async fn check_start(registry: &Registry, vmid: Vmid, config: &VmConfig) -> Result<()> {
     let has_record = store::sync_record(registry, vmid, store::Read::Local).await?.is_some();
     if has_record && !upkeep::is_inactive(registry, vmid).await? {
         disks(registry, vmid, config).await?;
@@ -96,7 +96,7 @@ pub(crate) async fn check(
     (vmid, kind, config): (Vmid, GuestKind, &VmConfig),
     target: &str,
     allows_async_state: bool,
-) -> Result<Vec<String>, Error> {
+) -> Result<Vec<String>> {
     let mut config = config.clone();
     if kind == GuestKind::Vm {
         settings::apply_supported_pending(kind, &mut config);
@@ -123,7 +123,7 @@ pub(crate) async fn check_new_sata(
     vmid: Vmid,
     old: &VmConfig,
     new: &VmConfig,
-) -> Result<(), Error> {
+) -> Result<()> {
     let (old, new) =
         (store::selection(registry, vmid, old).await?, store::selection(registry, vmid, new).await?);
     match new_sata(&old, &new) {
@@ -151,7 +151,7 @@ async fn select(
     cluster: Cluster,
     target: Option<&str>,
     allows_async_state: bool,
-) -> Result<Result<BTreeMap<String, String>, String>, Error> {
+) -> Result<Result<BTreeMap<String, String>, String>> {
     let (storages, selection) =
         (registry.storages.storage_config().await?, store::selection(registry, vmid, config).await?);
     let drives = if kind == GuestKind::Vm { drive::drives(config)? } else { Vec::new() };

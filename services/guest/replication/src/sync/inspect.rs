@@ -12,7 +12,7 @@ use quorate_types::{GuestKind, Reason, Vmid};
 
 use super::{driver::Driver, local, replica, witness};
 use crate::{
-    Error, Replication,
+    Error, Replication, Result,
     error::{rejected, wrong_role},
     store::{self, Read},
 };
@@ -25,7 +25,7 @@ pub(super) async fn inspect(
     replication: &Replication,
     caller: &str,
     request: api::InspectReplicaRequest,
-) -> Result<api::InspectReplicaResponse, Error> {
+) -> Result<api::InspectReplicaResponse> {
     let (registry, vmid) = (&replication.registry, Vmid::try_from(request.vmid)?);
     if store::sync_record(registry, vmid, Read::Latest).await?.is_none() {
         return namesakes(registry, vmid, &config_of(registry, vmid, caller).await?).await;
@@ -66,7 +66,7 @@ pub(super) async fn namesakes(
     registry: &Registry,
     vmid: Vmid,
     config: &VmConfig,
-) -> Result<api::InspectReplicaResponse, Error> {
+) -> Result<api::InspectReplicaResponse> {
     let (mut ids, storages) = (
         store::selection(registry, vmid, config).await?.required(),
         registry.storages.storage_config().await?,
@@ -90,18 +90,14 @@ pub(super) async fn namesakes(
 }
 
 /// The configuration of a VM that `caller` owns. Call this after a linearizable read.
-async fn config_of(registry: &Registry, vmid: Vmid, caller: &str) -> Result<VmConfig, Error> {
+async fn config_of(registry: &Registry, vmid: Vmid, caller: &str) -> Result<VmConfig> {
     let file = registry.store.get(&quorate_formats::paths::guest_config(caller, GuestKind::Vm, vmid)).await?;
     let not_owner = || wrong_role(vmid, format!("it is not a VM of node '{caller}'"));
     Ok(parse_config(vmid, GuestKind::Vm, file.ok_or_else(not_owner)?)?.config)
 }
 
 /// Why this node could not start the VM now, if there is a reason.
-async fn start_obstacle(
-    replication: &Replication,
-    vmid: Vmid,
-    config: &VmConfig,
-) -> Result<Option<String>, Error> {
+async fn start_obstacle(replication: &Replication, vmid: Vmid, config: &VmConfig) -> Result<Option<String>> {
     replication.drivers.check_not_leaving(vmid)?;
     if replication.fencing.state_of(vmid).await?.is_managed {
         check_ha_starts(&replication.registry, &replication.fencing, vmid).await?;
@@ -113,7 +109,7 @@ async fn start_obstacle(
 }
 
 /// Fails unless this node's HA agent executes starts. Nothing else starts a managed guest.
-async fn check_ha_starts(registry: &Registry, fencing: &Fencing, vmid: Vmid) -> Result<(), Error> {
+async fn check_ha_starts(registry: &Registry, fencing: &Fencing, vmid: Vmid) -> Result<()> {
     fencing.check_ha_armed(vmid).await?;
     let file = registry.store.get(&status::agent_path(&registry.node)).await?;
     let agent = file.and_then(|file| status::parse::<AgentStatus>(&file.text()));

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::driver::Driver;
 use crate::{
-    Error,
+    Error, Result,
     error::{failed, warn},
     files,
 };
@@ -55,7 +55,7 @@ pub(super) async fn read<T: DeserializeOwned>(
     registry: &Registry,
     vmid: Vmid,
     name: &str,
-) -> Result<Option<T>, Error> {
+) -> Result<Option<T>> {
     files::read(vmid, directory(registry, vmid).join(name)).await
 }
 
@@ -64,11 +64,11 @@ pub(super) async fn write(
     vmid: Vmid,
     name: &str,
     value: &(impl Serialize + Sync),
-) -> Result<(), Error> {
+) -> Result<()> {
     files::write(directory(registry, vmid).join(name), value).await
 }
 
-pub(super) async fn remove(registry: &Registry, vmid: Vmid, name: &str) -> Result<(), Error> {
+pub(super) async fn remove(registry: &Registry, vmid: Vmid, name: &str) -> Result<()> {
     files::remove(directory(registry, vmid).join(name)).await
 }
 
@@ -78,7 +78,7 @@ pub(super) fn exists(registry: &Registry, vmid: Vmid) -> bool {
 }
 
 /// Removes all state, when the job has ended or has left this node.
-pub(super) async fn forget(registry: &Registry, vmid: Vmid) -> Result<(), Error> {
+pub(super) async fn forget(registry: &Registry, vmid: Vmid) -> Result<()> {
     remove(registry, vmid, STAMP).await?;
     let (directory, parent) = (directory(registry, vmid), registry.root.replication_dir(vmid));
     blocking(move || {
@@ -93,20 +93,20 @@ pub(super) async fn forget(registry: &Registry, vmid: Vmid) -> Result<(), Error>
     .await
 }
 
-pub(super) async fn stamp(registry: &Registry, vmid: Vmid) -> Result<Option<Stamp>, Error> {
+pub(super) async fn stamp(registry: &Registry, vmid: Vmid) -> Result<Option<Stamp>> {
     read(registry, vmid, STAMP).await
 }
 
-pub(super) async fn write_stamp(registry: &Registry, vmid: Vmid, stamp: &Stamp) -> Result<(), Error> {
+pub(super) async fn write_stamp(registry: &Registry, vmid: Vmid, stamp: &Stamp) -> Result<()> {
     write(registry, vmid, STAMP, stamp).await
 }
 
-pub(super) async fn remove_stamp(registry: &Registry, vmid: Vmid) -> Result<(), Error> {
+pub(super) async fn remove_stamp(registry: &Registry, vmid: Vmid) -> Result<()> {
     remove(registry, vmid, STAMP).await
 }
 
 /// The identity of those of these volumes that exist, by their IDs.
-pub(super) async fn identity(registry: &Registry, ids: &BTreeSet<String>) -> Result<VolumeIdentity, Error> {
+pub(super) async fn identity(registry: &Registry, ids: &BTreeSet<String>) -> Result<VolumeIdentity> {
     let mut found = VolumeIdentity::new();
     for id in ids {
         match registry.storages.with_plugin(&id.parse()?, |plugin, volume| plugin.identity(volume)).await {
@@ -119,17 +119,13 @@ pub(super) async fn identity(registry: &Registry, ids: &BTreeSet<String>) -> Res
 }
 
 /// Why the volumes of a stopped primary are not the copy that the record describes. The replica may then be the only good one.
-pub(super) async fn mismatch(
-    registry: &Registry,
-    vmid: Vmid,
-    record: &Record,
-) -> Result<Option<Mismatch>, Error> {
+pub(super) async fn mismatch(registry: &Registry, vmid: Vmid, record: &Record) -> Result<Option<Mismatch>> {
     let Some(min) = record.min_stamp.filter(|_| !registry.is_running(vmid)) else { return Ok(None) };
     Ok(copy(registry, vmid, record).await?.check(min, record.generation).err())
 }
 
 /// This node's copy of the record's volumes.
-pub(super) async fn copy(registry: &Registry, vmid: Vmid, record: &Record) -> Result<LocalCopy, Error> {
+pub(super) async fn copy(registry: &Registry, vmid: Vmid, record: &Record) -> Result<LocalCopy> {
     let volumes = identity(registry, &record.volumes).await.inspect_err(|error| {
         warn(vmid, error, "cannot examine the replicated volumes");
     });
@@ -137,7 +133,7 @@ pub(super) async fn copy(registry: &Registry, vmid: Vmid, record: &Record) -> Re
 }
 
 /// The volumes that belong to the record's job on this node. The list of an earlier job counts as empty.
-pub(super) async fn owned(registry: &Registry, vmid: Vmid, record: &Record) -> Result<Owned, Error> {
+pub(super) async fn owned(registry: &Registry, vmid: Vmid, record: &Record) -> Result<Owned> {
     let first_generation = record.first_generation;
     let found =
         read::<Owned>(registry, vmid, VOLUMES).await?.filter(|it| it.first_generation >= first_generation);
@@ -149,26 +145,26 @@ pub(super) async fn discardable(
     registry: &Registry,
     vmid: Vmid,
     first_generation: u64,
-) -> Result<Option<Owned>, Error> {
+) -> Result<Option<Owned>> {
     let is_alone =
         read::<Generation>(registry, vmid, ALONE).await?.is_some_and(|it| it.generation >= first_generation);
     let found = read::<Owned>(registry, vmid, VOLUMES).await?;
     Ok(found.filter(|it| it.first_generation == first_generation && !is_alone))
 }
 
-pub(super) async fn write_owned(registry: &Registry, vmid: Vmid, owned: &Owned) -> Result<(), Error> {
+pub(super) async fn write_owned(registry: &Registry, vmid: Vmid, owned: &Owned) -> Result<()> {
     write(registry, vmid, VOLUMES, owned).await
 }
 
 /// Whether this job's guest has written to this copy alone, and no resync has followed.
-pub(super) async fn is_alone(registry: &Registry, vmid: Vmid, record: &Record) -> Result<bool, Error> {
+pub(super) async fn is_alone(registry: &Registry, vmid: Vmid, record: &Record) -> Result<bool> {
     let mark = read::<Generation>(registry, vmid, ALONE).await?;
     Ok(mark.is_some_and(|mark| mark.generation >= record.first_generation))
 }
 
 /// Writes the alone mark, which must precede the first write without the replica. A failure, as on a full disk, does not keep the
 /// VM paused, unless a quorum override may undo the commit of `stale`.
-pub(super) async fn mark_alone(driver: &Driver, record: &Record) -> Result<(), Error> {
+pub(super) async fn mark_alone(driver: &Driver, record: &Record) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     if is_alone(registry, vmid, record).await.unwrap_or(false) {
         return Ok(());
@@ -183,12 +179,12 @@ pub(super) async fn mark_alone(driver: &Driver, record: &Record) -> Result<(), E
     }
 }
 
-pub(super) async fn clear_alone(registry: &Registry, vmid: Vmid) -> Result<(), Error> {
+pub(super) async fn clear_alone(registry: &Registry, vmid: Vmid) -> Result<()> {
     remove(registry, vmid, ALONE).await
 }
 
 /// The generation of the saved bitmaps.
-pub(super) async fn saved_bitmap(registry: &Registry, vmid: Vmid) -> Result<Option<u64>, Error> {
+pub(super) async fn saved_bitmap(registry: &Registry, vmid: Vmid) -> Result<Option<u64>> {
     Ok(read::<Generation>(registry, vmid, BITMAPS).await?.map(|saved| saved.generation))
 }
 
@@ -198,7 +194,7 @@ fn bitmap_path(registry: &Registry, vm: &Vm, key: &str) -> PathBuf {
     directory(registry, vm.vmid).join(format!("{}.qcow2", guestd_volumes::digest(volume.as_bytes())))
 }
 
-pub(super) async fn save_bitmaps(registry: &Registry, vm: &Vm) -> Result<(), Error> {
+pub(super) async fn save_bitmaps(registry: &Registry, vm: &Vm) -> Result<()> {
     let vmid = vm.vmid;
     let generation =
         observe(vm).await?.vm.bitmaps.ok_or_else(|| failed(vmid, "it has no bitmap"))?.generation;
@@ -221,7 +217,7 @@ pub(super) async fn save_bitmaps(registry: &Registry, vm: &Vm) -> Result<(), Err
     write(registry, vmid, BITMAPS, &Generation { generation }).await
 }
 
-pub(super) async fn load_bitmaps(registry: &Registry, vm: &Vm, generation: u64) -> Result<(), Error> {
+pub(super) async fn load_bitmaps(registry: &Registry, vm: &Vm, generation: u64) -> Result<()> {
     Ok(bitmaps::load(vm, generation, |key| bitmap_path(registry, vm, key)).await?)
 }
 

@@ -44,7 +44,6 @@ use std::time::Duration;
 use guestd_registry::Registry;
 use quorate_client::Transaction;
 use quorate_daemon::client::{DaemonChannel, deadline};
-use quorate_formats::replication::Mode;
 use quorate_proto::guest::v1::{
     InspectReplicaRequest, InspectReplicaResponse, sync_replica_service_client::SyncReplicaServiceClient,
 };
@@ -52,13 +51,13 @@ use quorate_types::{Reason, Vmid};
 use replication_core::{Mismatch, Record};
 use tonic::Status;
 
-use crate::{Error, error::rejected, peer, store};
+use crate::{Error, Result, error::rejected, peer, store};
 
 /// Deadline of an ordinary call to the other node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client of the node with the other copy.
-fn client(registry: &Registry, node: &str) -> Result<SyncReplicaServiceClient<DaemonChannel>, Error> {
+fn client(registry: &Registry, node: &str) -> Result<SyncReplicaServiceClient<DaemonChannel>> {
     Ok(SyncReplicaServiceClient::new(peer::channel(registry, node)?))
 }
 
@@ -68,7 +67,7 @@ async fn inspect_peer(
     vmid: Vmid,
     node: &str,
     check_start: bool,
-) -> Result<InspectReplicaResponse, Error> {
+) -> Result<InspectReplicaResponse> {
     let request = deadline(InspectReplicaRequest { vmid: vmid.get(), check_start }, CALL_TIMEOUT);
     let found = client(registry, node)?.inspect_replica(request).await;
     Ok(found.map_err(|status| peer_error(vmid, node, status))?.into_inner())
@@ -84,15 +83,15 @@ fn peer_error(vmid: Vmid, node: &str, status: Status) -> Error {
 }
 
 /// Replaces the record that has this version.
-async fn commit(registry: &Registry, vmid: Vmid, version: u64, next: &Record) -> Result<(), Error> {
+async fn commit(registry: &Registry, vmid: Vmid, version: u64, next: &Record) -> Result<()> {
     let mut transaction = Transaction::default();
-    store::put_record(registry, &mut transaction, (Mode::Sync, vmid), next.print(), version).await?;
+    store::put_sync(&mut transaction, vmid, next, version);
     Ok(registry.store.transact(transaction).await.map(drop)?)
 }
 
 /// Rejects giving up a current replica under a quorum override, unless the operator has disabled the job. The absent nodes could
 /// form a majority that never sees the commit, and promote the outdated replica.
-async fn check_no_override(registry: &Registry, vmid: Vmid, record: &Record) -> Result<(), Error> {
+async fn check_no_override(registry: &Registry, vmid: Vmid, record: &Record) -> Result<()> {
     let is_current = record.state == replication_core::State::Current;
     if !is_current
         || !store::can_minority_commit(registry).await?

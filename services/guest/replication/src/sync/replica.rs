@@ -24,7 +24,7 @@ use tokio::sync::MutexGuard;
 
 use super::{CALL_TIMEOUT, commit, driver::Driver, local, other_node, refused, witness};
 use crate::{
-    Error, Replication,
+    Replication, Result,
     error::{failed, rejected, warn, wrong_role},
     peer,
     store::{self, Read, Stored},
@@ -71,14 +71,14 @@ fn volume_ids(export: &Export) -> Vec<String> {
 }
 
 /// Ends the export, if there is one, and records the state in which it leaves the copy.
-pub(super) async fn end(registry: &Registry, vmid: Vmid, export: &mut ExportLock<'_>) -> Result<(), Error> {
+pub(super) async fn end(registry: &Registry, vmid: Vmid, export: &mut ExportLock<'_>) -> Result<()> {
     if let Some(ended) = kill(vmid, export).await? {
         witness::after_export(registry, vmid, volume_ids(&ended)).await;
     }
     Ok(())
 }
 
-async fn kill(vmid: Vmid, export: &mut ExportLock<'_>) -> Result<Option<Export>, Error> {
+async fn kill(vmid: Vmid, export: &mut ExportLock<'_>) -> Result<Option<Export>> {
     if let Some(running) = export.as_ref() {
         running.end().await.map_err(|cause| failed(vmid, cause))?;
     }
@@ -86,16 +86,12 @@ async fn kill(vmid: Vmid, export: &mut ExportLock<'_>) -> Result<Option<Export>,
 }
 
 /// Like [`end`], before this node's copy is changed directly.
-pub(super) async fn end_export(driver: &Driver) -> Result<(), Error> {
+pub(super) async fn end_export(driver: &Driver) -> Result<()> {
     end(&driver.registry, driver.vmid, &mut driver.export().await).await
 }
 
 /// The latest record, if it names the caller as the node with the other copy.
-pub(super) async fn record_for(
-    registry: &Registry,
-    vmid: Vmid,
-    caller: &str,
-) -> Result<Stored<Record>, Error> {
+pub(super) async fn record_for(registry: &Registry, vmid: Vmid, caller: &str) -> Result<Stored<Record>> {
     let stored = store::sync_record(registry, vmid, Read::Latest).await?;
     let has_both = |record: &Record| {
         [&record.primary, &record.replica].contains(&&registry.node) && other_node(registry, record) == caller
@@ -112,7 +108,7 @@ pub(super) async fn check_role(
     vmid: Vmid,
     record: &Record,
     generation: u64,
-) -> Result<(), Error> {
+) -> Result<()> {
     let node = registry.node.clone();
     let is_owner = registry.store.get(&registry.vm_config_path(vmid)).await?.is_some();
     let refusal = if record.replica != node {
@@ -133,7 +129,7 @@ pub(super) async fn authorize(
     vmid: Vmid,
     caller: &str,
     generation: u64,
-) -> Result<Record, Error> {
+) -> Result<Record> {
     let record = record_for(registry, vmid, caller).await?.value;
     check_role(registry, vmid, &record, generation).await?;
     // The upkeep turns the alone mark into `is_diverged` in the background, and may not have done so yet.
@@ -149,7 +145,7 @@ pub(super) async fn check_owned(
     vmid: Vmid,
     record: &Record,
     id: &str,
-) -> Result<VolumeId, Error> {
+) -> Result<VolumeId> {
     let is_owned = super::volumes::reusable(registry, vmid, record).await?.contains(id)
         || local::owned(registry, vmid, record).await?.volumes.contains(id);
     if record.volumes.contains(id) && is_owned {
@@ -174,7 +170,7 @@ fn has_vm(registry: &Registry, vmid: Vmid) -> bool {
 }
 
 /// The ID of the migration for which this node has locked the guest.
-async fn migration_id(registry: &Registry, vmid: Vmid) -> Result<Option<String>, Error> {
+async fn migration_id(registry: &Registry, vmid: Vmid) -> Result<Option<String>> {
     let config = store::local_config(registry, vmid).await?.filter(|_| has_vm(registry, vmid));
     Ok(config.and_then(|config| Some(config.get(MIGRATION_ID)?.to_owned())))
 }
@@ -188,12 +184,7 @@ struct Facts {
 }
 
 impl Facts {
-    async fn of(
-        registry: &Registry,
-        vmid: Vmid,
-        record: &Record,
-        export: &Option<Export>,
-    ) -> Result<Self, Error> {
+    async fn of(registry: &Registry, vmid: Vmid, record: &Record, export: &Option<Export>) -> Result<Self> {
         let described = export.as_ref().map(|export| core::Export {
             id: ExportId(export.description.as_ref().map_or(0, |it| it.endpoint.id)),
             volumes: export.description.as_ref().map(|it| it.volumes.clone()).unwrap_or_default(),
@@ -215,7 +206,7 @@ impl Facts {
 }
 
 /// Ends an export that must not run, and withdraws a copy that was replaced.
-pub(super) async fn supervise(driver: &Driver) -> Result<(), Error> {
+pub(super) async fn supervise(driver: &Driver) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     let mut export = driver.export().await;
     // The core asks for at most two steps: the end of the export, and a commit.
@@ -255,7 +246,7 @@ pub(super) async fn open(
     replication: &Replication,
     caller: &str,
     request: api::OpenReplicaRequest,
-) -> Result<api::OpenReplicaResponse, Error> {
+) -> Result<api::OpenReplicaResponse> {
     let registry = &replication.registry;
     let (vmid, generation) = (Vmid::try_from(request.vmid)?, request.generation);
     let driver = Driver::of(replication, vmid);
@@ -314,7 +305,7 @@ pub(super) async fn close(
     replication: &Replication,
     caller: &str,
     request: api::CloseReplicaRequest,
-) -> Result<api::CloseReplicaResponse, Error> {
+) -> Result<api::CloseReplicaResponse> {
     let vmid = Vmid::try_from(request.vmid)?;
     record_for(&replication.registry, vmid, caller).await?;
     let driver = Driver::of(replication, vmid);
@@ -330,7 +321,7 @@ pub(super) async fn seal(
     replication: &Replication,
     caller: &str,
     request: api::SealReplicaRequest,
-) -> Result<api::SealReplicaResponse, Error> {
+) -> Result<api::SealReplicaResponse> {
     let registry = &replication.registry;
     let (vmid, generation) = (Vmid::try_from(request.vmid)?, request.generation);
     let driver = Driver::of(replication, vmid);

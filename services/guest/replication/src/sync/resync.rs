@@ -29,7 +29,7 @@ use super::{
     round::{Machine, Step},
 };
 use crate::{
-    Error,
+    Result,
     error::failed,
     peer,
     store::{self, Read},
@@ -45,7 +45,7 @@ pub(super) struct Job {
 }
 
 enum Work {
-    Compare(AbortOnDropHandle<Result<(), Error>>),
+    Compare(AbortOnDropHandle<Result<()>>),
     /// `keys` are the disks that are left; QEMU copies the last one.
     Copy {
         keys: Vec<String>,
@@ -64,14 +64,14 @@ impl Machine {
         }
     }
 
-    pub(super) fn endpoint(&self, vmid: Vmid, ExportId(id): ExportId) -> Result<Endpoint, Error> {
+    pub(super) fn endpoint(&self, vmid: Vmid, ExportId(id): ExportId) -> Result<Endpoint> {
         let endpoint = self.endpoint.clone().filter(|endpoint| endpoint.id == id);
         endpoint.ok_or_else(|| failed(vmid, replication_core::Error::ExportEnded))
     }
 }
 
 /// The replicated disks, with the sizes that the guest sees.
-async fn disks(step: &Step<'_>) -> Result<Vec<api::ReplicaVolume>, Error> {
+async fn disks(step: &Step<'_>) -> Result<Vec<api::ReplicaVolume>> {
     let (disks, sizes) = match step.vm {
         Some(vm) => (vm.replication.state().disks, qemu::sizes(vm).await?),
         None => (step.goal.disks.cloned().unwrap_or_default(), BTreeMap::new()),
@@ -88,7 +88,7 @@ async fn disks(step: &Step<'_>) -> Result<Vec<api::ReplicaVolume>, Error> {
 }
 
 /// Has the other node allocate and export its volumes, and checks that this node reaches the export.
-pub(super) async fn open(step: &Step<'_>, machine: &mut Machine) -> Result<Outcome, Error> {
+pub(super) async fn open(step: &Step<'_>, machine: &mut Machine) -> Result<Outcome> {
     let (registry, vmid, record) = (step.registry, step.vmid(), &step.stored()?.value);
     let (node, generation, disks) = (other_node(registry, record), record.generation, disks(step).await?);
     let (mut client, on_peer) = (client(registry, node)?, |status| peer_error(vmid, node, status));
@@ -120,7 +120,7 @@ pub(super) async fn open(step: &Step<'_>, machine: &mut Machine) -> Result<Outco
     Ok(Outcome::Opened(Offer { export: ExportId(offer.export_id), is_stamped: offer.stamped }))
 }
 
-pub(super) async fn seal(step: &Step<'_>, ExportId(export_id): ExportId) -> Result<(), Error> {
+pub(super) async fn seal(step: &Step<'_>, ExportId(export_id): ExportId) -> Result<()> {
     let (vmid, record) = (step.vmid(), &step.stored()?.value);
     let request = api::SealReplicaRequest { vmid: vmid.get(), generation: record.generation, export_id };
     let sealed = client(step.registry, &record.replica)?.seal_replica(deadline(request, SEAL_TIMEOUT)).await;
@@ -145,7 +145,7 @@ pub(super) fn close(driver: &Driver, export_id: u64) {
 }
 
 /// Starts or polls a comparison or a copy.
-pub(super) async fn poll(step: &Step<'_>, machine: &mut Machine, action: &Action) -> Result<Outcome, Error> {
+pub(super) async fn poll(step: &Step<'_>, machine: &mut Machine, action: &Action) -> Result<Outcome> {
     let mut work = match machine.job.take() {
         Some(job) => job.work,
         None => start(step, machine, action).await?,
@@ -168,7 +168,7 @@ pub(super) async fn poll(step: &Step<'_>, machine: &mut Machine, action: &Action
     Ok(Outcome::Running)
 }
 
-async fn start(step: &Step<'_>, machine: &Machine, action: &Action) -> Result<Work, Error> {
+async fn start(step: &Step<'_>, machine: &Machine, action: &Action) -> Result<Work> {
     let vm = step.vm()?;
     if let Action::Compare(export) = action {
         let (driver, record) = (step.driver.clone(), step.stored()?.value.clone());
@@ -200,7 +200,7 @@ async fn poll_copy(
     keys: &mut Vec<String>,
     copied: &mut u64,
     rate: &mut u64,
-) -> Result<bool, Error> {
+) -> Result<bool> {
     let (vm, wanted) = (step.vm()?, step.driver.settings.lock().bytes_per_second);
     match copy::poll(vm).await? {
         Progress::Running { done, total } => {

@@ -25,7 +25,7 @@ use replication_core::{
 use tokio::time::timeout;
 
 use super::{actions, driver::Driver, local, refused, resync::Job, upkeep, witness};
-use crate::{Error, error::failed, store::Stored};
+use crate::{Result, error::failed, store::Stored};
 
 /// The pause between rounds while the replica is not current, or an action has failed.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,11 +98,11 @@ impl Step<'_> {
         self.driver.vmid
     }
 
-    pub(super) fn stored(&self) -> Result<&Stored<Record>, Error> {
+    pub(super) fn stored(&self) -> Result<&Stored<Record>> {
         self.stored.ok_or_else(|| failed(self.vmid(), "its replication record cannot be read"))
     }
 
-    pub(super) fn vm(&self) -> Result<&Arc<Vm>, Error> {
+    pub(super) fn vm(&self) -> Result<&Arc<Vm>> {
         self.vm.ok_or(GuestError::NotRunning(self.vmid().get()).into())
     }
 }
@@ -126,7 +126,7 @@ pub(super) async fn in_background(driver: &Arc<Driver>) -> Option<Duration> {
 }
 
 /// Runs a round. It fails if the core rejects the goal, or if the same action fails twice in a row.
-pub(super) async fn run(driver: &Arc<Driver>, machine: &mut Machine, goal: Goal<'_>) -> Result<End, Error> {
+pub(super) async fn run(driver: &Arc<Driver>, machine: &mut Machine, goal: Goal<'_>) -> Result<End> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     let (mut last_failure, mut read_error) = (None, None);
     for _ in 0..ACTIONS_MAX {
@@ -200,7 +200,7 @@ pub(super) async fn run(driver: &Arc<Driver>, machine: &mut Machine, goal: Goal<
 }
 
 /// The record, from a linearizable read. It also refreshes the job's settings, which change with it.
-async fn read(driver: &Driver, intent: Intent) -> Result<Option<Stored<Record>>, Error> {
+async fn read(driver: &Driver, intent: Intent) -> Result<Option<Stored<Record>>> {
     let read = async {
         let stored = upkeep::corrected_record(driver).await?;
         driver.apply(&upkeep::job(&driver.registry, driver.vmid).await?);
@@ -218,7 +218,7 @@ async fn choose(
     step: &Step<'_>,
     machine: &mut Machine,
     observed: Option<Observed>,
-) -> Result<(Option<Action>, LocalCopy), Error> {
+) -> Result<(Option<Action>, LocalCopy)> {
     let (registry, vmid, record) = (step.registry, step.vmid(), step.stored.map(|stored| &stored.value));
     let open_volumes = step.vm.map(|vm| vm.replication.state().volumes);
     let (mut copy, mut saved_bitmap, mut is_exporting) = (LocalCopy::default(), None, false);
@@ -285,7 +285,7 @@ async fn retire(
     machine: &mut Machine,
     vm: Option<(&Vm, Observed)>,
     intent: Intent,
-) -> Result<End, Error> {
+) -> Result<End> {
     *machine = Machine::default();
     let Some((vm, observed)) = vm else { return Ok(End::Idle) };
     if intent == Intent::Stop {

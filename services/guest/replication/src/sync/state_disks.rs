@@ -21,7 +21,7 @@ use tonic::Streaming;
 
 use super::{CALL_TIMEOUT, blocks, client, driver::Driver, peer_error, replica, round::Machine};
 use crate::{
-    Error, Replication,
+    Error, Replication, Result,
     error::failed,
     peer,
     store::{self, Read},
@@ -107,7 +107,7 @@ pub(super) async fn modified(
     registry: &Registry,
     id: &str,
     path: &mut Option<PathBuf>,
-) -> Result<SystemTime, Error> {
+) -> Result<SystemTime> {
     let volume: VolumeId = id.parse()?;
     let file = match path.take() {
         Some(file) => file,
@@ -172,7 +172,7 @@ pub(super) async fn send(
 }
 
 /// Reads until two results are equal, because the VM may be writing.
-async fn read(registry: &Registry, vmid: Vmid, id: &str) -> Result<Vec<u8>, Error> {
+async fn read(registry: &Registry, vmid: Vmid, id: &str) -> Result<Vec<u8>> {
     let (volume, mut last) = (id.parse()?, None);
     for _ in 0..READ_ATTEMPTS {
         let data = registry.volumes.read_head(&volume, BYTES_MAX).await?;
@@ -189,7 +189,7 @@ pub(super) async fn receive(
     replication: &Replication,
     caller: &str,
     mut stream: Streaming<Part>,
-) -> Result<api::WriteReplicaStateResponse, Error> {
+) -> Result<api::WriteReplicaStateResponse> {
     let registry = &replication.registry;
     let invalid =
         || quorate_daemon::status::invalid_field("data", "expected a complete state of at most 8 MiB");

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::driver::Driver;
 use crate::{
-    Error, Replication,
+    Error, Replication, Result,
     error::{failed, rejected},
     store::{self, Read},
     timestamp,
@@ -155,7 +155,7 @@ pub(crate) fn log(replication: &Replication, id: JobId) -> Vec<String> {
 }
 
 /// Retries a resync without its delay. With `wait`, returns when the replica is current or an attempt has failed.
-pub(crate) async fn run_now(replication: &Replication, id: JobId, wait: bool) -> Result<(), Error> {
+pub(crate) async fn run_now(replication: &Replication, id: JobId, wait: bool) -> Result<()> {
     let vmid = id.vmid;
     let driver = Driver::of(replication, vmid);
     let failures = {

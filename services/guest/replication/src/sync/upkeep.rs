@@ -20,7 +20,7 @@ use super::{
     round, volumes,
 };
 use crate::{
-    Error, Replication,
+    Error, Replication, Result,
     error::{failed, rejected},
     store::{self, Read, Stored},
 };
@@ -68,12 +68,12 @@ impl Driver {
 }
 
 /// The guest's synchronous job. A malformed file counts as [`Found::Invalid`].
-pub(super) async fn job(registry: &Registry, vmid: Vmid) -> Result<Found, Error> {
+pub(super) async fn job(registry: &Registry, vmid: Vmid) -> Result<Found> {
     Ok(store::parsable_jobs(registry).await?.map_or(Found::Invalid, |jobs| find_job(&jobs.value, vmid)))
 }
 
 /// Whether the job is disabled or is ending.
-pub(super) async fn is_inactive(registry: &Registry, vmid: Vmid) -> Result<bool, Error> {
+pub(super) async fn is_inactive(registry: &Registry, vmid: Vmid) -> Result<bool> {
     Ok(match job(registry, vmid).await? {
         Found::Valid(job) => !job.is_active(),
         Found::Invalid => false,
@@ -81,7 +81,7 @@ pub(super) async fn is_inactive(registry: &Registry, vmid: Vmid) -> Result<bool,
     })
 }
 
-pub(super) async fn refresh_cluster(driver: &Driver) -> Result<(), Error> {
+pub(super) async fn refresh_cluster(driver: &Driver) -> Result<()> {
     let cluster = store::cluster(&driver.registry).await?;
     if driver.settings.lock().cluster.replace(cluster) != Some(cluster) {
         driver.round_due.notify_one();
@@ -90,7 +90,7 @@ pub(super) async fn refresh_cluster(driver: &Driver) -> Result<(), Error> {
 }
 
 /// The source node of the guest's migration, as long as the migration has a record.
-pub(super) async fn migration_source(registry: &Registry, vmid: Vmid) -> Result<Option<String>, Error> {
+pub(super) async fn migration_source(registry: &Registry, vmid: Vmid) -> Result<Option<String>> {
     let Some(file) = registry.store.get(&migration::Record::path(vmid.get())).await? else { return Ok(None) };
     let record = migration::Record::of_guest(vmid.get(), &file.content);
     Ok(record
@@ -99,7 +99,7 @@ pub(super) async fn migration_source(registry: &Registry, vmid: Vmid) -> Result<
 }
 
 /// The latest record. If this node has evidence of writes that the record does not reflect, it first commits a correction.
-pub(super) async fn corrected_record(driver: &Driver) -> Result<Option<Stored<Record>>, Error> {
+pub(super) async fn corrected_record(driver: &Driver) -> Result<Option<Stored<Record>>> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     let Some(Stored { value: record, version }) = store::sync_record(registry, vmid, Read::Latest).await?
     else {
@@ -131,7 +131,7 @@ pub(super) async fn corrected_record(driver: &Driver) -> Result<Option<Stored<Re
 }
 
 /// Gives a job that was written by hand its record, on the guest's node. Returns whether there is such a job.
-pub(super) async fn create_record(registry: &Registry, vmid: Vmid) -> Result<bool, Error> {
+pub(super) async fn create_record(registry: &Registry, vmid: Vmid) -> Result<bool> {
     let Some(jobs) = store::parsable_jobs(registry).await? else { return Ok(false) };
     let Found::Valid(job) = find_job(&jobs.value, vmid) else { return Ok(false) };
     let Some(target) = job.target_from(&registry.node).filter(|_| job.removal.is_none()) else {
@@ -160,7 +160,8 @@ pub(super) async fn create_record(registry: &Registry, vmid: Vmid) -> Result<boo
     let mut transaction = Transaction::default();
     transaction.check(REPLICATION_CFG, jobs.version);
     transaction.check(registry.vm_config_path(vmid), loaded.version);
-    store::put_record(registry, &mut transaction, (Mode::Sync, vmid), record.print(), 0).await?;
+    store::ensure_directory(registry, Mode::Sync).await?;
+    store::put_sync(&mut transaction, vmid, &record, 0);
     match registry.store.transact(transaction).await {
         // A start and the upkeep can both try to create the record, and either may win.
         Err(error)
@@ -174,12 +175,7 @@ pub(super) async fn create_record(registry: &Registry, vmid: Vmid) -> Result<boo
 
 /// Fails unless the target of a job without a record confirms that it has no copy. After a restore of the config store, the
 /// guest may have run there last, and the stamps may be lost with the nodes' system disks.
-async fn check_only_copy(
-    registry: &Registry,
-    id: JobId,
-    target: &str,
-    config: &VmConfig,
-) -> Result<(), Error> {
+async fn check_only_copy(registry: &Registry, id: JobId, target: &str, config: &VmConfig) -> Result<()> {
     let (vmid, node) = (id.vmid, &registry.node);
     let theirs = inspect_peer(registry, vmid, target, false).await.map_err(|error| {
         let cause = format!(
@@ -227,7 +223,7 @@ pub(super) async fn run(driver: &Arc<Driver>) -> Option<Duration> {
 }
 
 /// Brings the job, the record and the local state in line. Returns whether this node has one of the copies.
-async fn check(driver: &Arc<Driver>) -> Result<bool, Error> {
+async fn check(driver: &Arc<Driver>) -> Result<bool> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     let has_role = |record: &Record| [&record.primary, &record.replica].contains(&&registry.node);
     let is_owner = registry.store.get(&registry.vm_config_path(vmid)).await?.is_some();
@@ -260,7 +256,7 @@ async fn check(driver: &Arc<Driver>) -> Result<bool, Error> {
 
 /// Removes the state of a job that has ended or has left this node. The state stays while a job lacks its record, because the
 /// stamp shows that the job has run.
-async fn forget(driver: &Driver, is_owner: bool) -> Result<(), Error> {
+async fn forget(driver: &Driver, is_owner: bool) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     // Both locks are held, so that no new job or migration stamps the copy meanwhile.
     let (_machine, _export) = (driver.machine.lock().await, driver.export().await);
@@ -281,7 +277,7 @@ async fn forget(driver: &Driver, is_owner: bool) -> Result<(), Error> {
 }
 
 /// Writes the roles to the job, and looks for snapshots that the replica lacks.
-async fn follow(driver: &Driver, job: &Job, record: &Record) -> Result<(), Error> {
+async fn follow(driver: &Driver, job: &Job, record: &Record) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     let Stored { value: mut jobs, version } = store::jobs(registry, Read::Local).await?;
     if jobs.follow(job.id, &record.primary, &record.replica) {
@@ -301,7 +297,7 @@ async fn follow(driver: &Driver, job: &Job, record: &Record) -> Result<(), Error
 }
 
 /// Detaches the replica, deletes its volumes if `is_full`, and then deletes the job and the record.
-async fn end_job(driver: &Arc<Driver>, is_full: bool) -> Result<(), Error> {
+async fn end_job(driver: &Arc<Driver>, is_full: bool) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     let _suspension = control::suspend(driver).await?;
     let mismatch = match store::sync_record(registry, vmid, Read::Latest).await? {
@@ -324,7 +320,7 @@ async fn end_job(driver: &Arc<Driver>, is_full: bool) -> Result<(), Error> {
 }
 
 /// Deletes the record that has this version, and the job, unless that has been restored meanwhile.
-async fn delete(registry: &Registry, vmid: Vmid, version: u64) -> Result<(), Error> {
+async fn delete(registry: &Registry, vmid: Vmid, version: u64) -> Result<()> {
     let Stored { value: mut jobs, version: jobs_version } = store::jobs(registry, Read::Local).await?;
     let (mut transaction, path) = (Transaction::default(), replication::path(Mode::Sync, vmid));
     match find_job(&jobs, vmid) {
@@ -344,7 +340,7 @@ async fn delete(registry: &Registry, vmid: Vmid, version: u64) -> Result<(), Err
 }
 
 /// Has the stale replica delete its volumes and its state. Returns a cause for each volume that stays.
-async fn remove_volumes(registry: &Registry, vmid: Vmid) -> Result<Vec<String>, Error> {
+async fn remove_volumes(registry: &Registry, vmid: Vmid) -> Result<Vec<String>> {
     let stored = store::sync_record(registry, vmid, Read::Latest).await?;
     let Some(Stored { value: mut record, version }) = stored else { return Ok(Vec::new()) };
     if !record.is_partial {

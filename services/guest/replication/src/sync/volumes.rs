@@ -16,7 +16,7 @@ use super::{
     refused, replica, witness,
 };
 use crate::{
-    Error, Replication,
+    Error, Replication, Result,
     error::{rejected, warn, wrong_role},
     scheduled::takeover,
 };
@@ -26,7 +26,7 @@ const SECTOR: u64 = 512;
 const ROUNDING_MAX: u64 = 256 << 20;
 
 /// The size of a volume; `None` if it does not exist.
-async fn size(registry: &Registry, volume: &VolumeId) -> Result<Option<u64>, Error> {
+async fn size(registry: &Registry, volume: &VolumeId) -> Result<Option<u64>> {
     match registry.volumes.volume(volume).await {
         Err(VolumeError::VolumeUnknown(_)) => Ok(None),
         found => Ok(Some(found?.virtual_bytes)),
@@ -40,7 +40,7 @@ async fn is_of_larger_disk(
     volume: &VolumeId,
     wanted: &api::ReplicaVolume,
     found: Option<u64>,
-) -> Result<bool, Error> {
+) -> Result<bool> {
     let rounding = if volume.is_file() { 0 } else { ROUNDING_MAX };
     let is_larger = found.is_some_and(|bytes| bytes > wanted.bytes.saturating_add(rounding));
     // A state disk has no key.
@@ -48,7 +48,7 @@ async fn is_of_larger_disk(
 }
 
 /// Deletes a volume of the replica. The guest's configuration names the same ID, but means the primary's volume.
-pub(super) async fn free(registry: &Registry, id: &str) -> Result<(), Error> {
+pub(super) async fn free(registry: &Registry, id: &str) -> Result<()> {
     let volume: VolumeId = id.parse()?;
     registry.volumes.check_not_running(&volume, true).await?;
     Ok(registry.storages.with_plugin(&volume, |plugin, volume| plugin.free(volume)).await.map(drop)?)
@@ -56,11 +56,7 @@ pub(super) async fn free(registry: &Registry, id: &str) -> Result<(), Error> {
 
 /// The existing volumes that the record gives to this replica. There are none if the guest has run on them, which a merge of the
 /// config store may have removed from the record.
-pub(super) async fn reusable(
-    registry: &Registry,
-    vmid: Vmid,
-    record: &Record,
-) -> Result<BTreeSet<String>, Error> {
+pub(super) async fn reusable(registry: &Registry, vmid: Vmid, record: &Record) -> Result<BTreeSet<String>> {
     let has_run_here = !record.reusable.is_empty() && takeover::is_noted(registry, vmid).await?;
     Ok(if has_run_here { BTreeSet::new() } else { record.reusable.clone() })
 }
@@ -70,7 +66,7 @@ pub(super) async fn prepare(
     replication: &Replication,
     caller: &str,
     request: api::PrepareReplicaRequest,
-) -> Result<api::PrepareReplicaResponse, Error> {
+) -> Result<api::PrepareReplicaResponse> {
     let (registry, vmid) = (&replication.registry, Vmid::try_from(request.vmid)?);
     let driver = Driver::of(replication, vmid);
     let mut export = driver.export().await;
@@ -140,7 +136,7 @@ pub(super) async fn prepare(
 
 /// Makes the volumes that the record gives to this replica a part of the job, and those that it keeps after the guest
 /// `has_migrated` away. The guest may lose one or return under other volume IDs before the first resync; they are then deleted.
-pub(super) async fn inherit(driver: &Driver, record: &Record, has_migrated: bool) -> Result<(), Error> {
+pub(super) async fn inherit(driver: &Driver, record: &Record, has_migrated: bool) -> Result<()> {
     let registry = &driver.registry;
     if record.replica != registry.node || record.is_diverged || record.reusable.is_empty() && !has_migrated {
         return Ok(());
@@ -158,7 +154,7 @@ pub(super) async fn inherit(driver: &Driver, record: &Record, has_migrated: bool
 }
 
 /// Makes the record's volumes this node's part of the job, on the primary. Replicas that a migration has superseded are deleted.
-pub(super) async fn adopt(registry: &Registry, vmid: Vmid, record: &Record) -> Result<(), Error> {
+pub(super) async fn adopt(registry: &Registry, vmid: Vmid, record: &Record) -> Result<()> {
     let before = local::owned(registry, vmid, record).await?;
     let owned = Owned { volumes: record.volumes.clone(), is_replica: false, ..before };
     if owned == before {
@@ -188,7 +184,7 @@ pub(super) async fn remove(
     replication: &Replication,
     caller: &str,
     request: api::RemoveReplicaRequest,
-) -> Result<api::RemoveReplicaResponse, Error> {
+) -> Result<api::RemoveReplicaResponse> {
     let (registry, vmid) = (&replication.registry, Vmid::try_from(request.vmid)?);
     let driver = Driver::of(replication, vmid);
     let mut export = driver.export().await;

@@ -23,7 +23,7 @@ use replication_core::Record;
 use serde::{Deserialize, Serialize};
 
 use super::{driver::Driver, has_qemu, local, replica::ExportLock};
-use crate::{Error, error::warn};
+use crate::{Error, Result, error::warn};
 
 const FILE: &str = "witness.json";
 /// The positions of the written and the discarded sectors in a device's `stat`. Source: Linux, Documentation/block/stat.rst.
@@ -141,7 +141,7 @@ pub(super) async fn after_vm(driver: &Driver, vm: &Vm) {
 }
 
 /// Removes the witness, which must happen before the first write of a VM, an export or an operation.
-pub(super) async fn remove(registry: &Registry, vmid: Vmid, _export: &ExportLock<'_>) -> Result<(), Error> {
+pub(super) async fn remove(registry: &Registry, vmid: Vmid, _export: &ExportLock<'_>) -> Result<()> {
     local::remove(registry, vmid, FILE).await
 }
 
@@ -168,7 +168,7 @@ pub(super) async fn is_unchanged(registry: &Registry, vmid: Vmid) -> bool {
 
 /// Turns a foreign write into the evidence from which the record is corrected: a copy that the guest has run on last is marked
 /// as having writes of its own, and a replica loses its stamp.
-pub(super) async fn review(driver: &Driver, record: &Record, export: &ExportLock<'_>) -> Result<(), Error> {
+pub(super) async fn review(driver: &Driver, record: &Record, export: &ExportLock<'_>) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     if export.is_some() || has_qemu(registry, vmid) || examine(registry, vmid).await.0 != Verdict::Written {
         return Ok(());

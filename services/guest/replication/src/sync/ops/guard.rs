@@ -21,9 +21,9 @@ use quorate_proto::guest::v1::monitor_request::Command;
 use quorate_types::{GuestKind, Reason, Vmid};
 use serde_json::Value;
 
-use super::{check_primary, is_replicated, own_record, put};
+use super::{check_primary, is_replicated, own_record};
 use crate::{
-    Error, Replication,
+    Error, Replication, Result,
     error::rejected,
     scheduled,
     store::{self, Read},
@@ -64,7 +64,7 @@ fn running(vmid: Vmid, key: &str) -> Error {
 }
 
 /// Rejects an operation that no replicated VM supports. `what` completes "guest 100: ... while it is replicated".
-pub async fn reject(registry: &Registry, vmid: Vmid, what: &str) -> Result<(), Error> {
+pub async fn reject(registry: &Registry, vmid: Vmid, what: &str) -> Result<()> {
     match store::sync_record(registry, vmid, Read::Local).await? {
         Some(_) => Err(unsupported(vmid, what, "delete the job with 'pvesr delete' first")),
         None => Ok(()),
@@ -72,7 +72,7 @@ pub async fn reject(registry: &Registry, vmid: Vmid, what: &str) -> Result<(), E
 }
 
 /// Rejects the move of a replicated disk of a running VM.
-pub async fn check_move(registry: &Registry, vmid: Vmid, key: &str, volume: &VolumeId) -> Result<(), Error> {
+pub async fn check_move(registry: &Registry, vmid: Vmid, key: &str, volume: &VolumeId) -> Result<()> {
     match own_record(registry, vmid).await? {
         Some(stored) if registry.is_running(vmid) && is_replicated(&stored.value, volume) => {
             Err(running(vmid, key))
@@ -82,7 +82,7 @@ pub async fn check_move(registry: &Registry, vmid: Vmid, key: &str, volume: &Vol
 }
 
 /// Rejects a write to either copy of a replicated volume by anything but its VM.
-pub async fn check_overwrite(registry: &Registry, volume: &VolumeId) -> Result<(), Error> {
+pub async fn check_overwrite(registry: &Registry, volume: &VolumeId) -> Result<()> {
     let Some(owner) = volume.owner() else { return Ok(()) };
     let stored = store::sync_record(registry, owner, Read::Local).await?;
     let Some(record) = stored.map(|stored| stored.value).filter(|record| is_replicated(record, volume))
@@ -103,7 +103,7 @@ pub async fn check_overwrite(registry: &Registry, volume: &VolumeId) -> Result<(
 }
 
 /// Rejects the start of a VM that would write to another VM's replicated volume.
-pub async fn check_borrowed(registry: &Registry, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+pub async fn check_borrowed(registry: &Registry, vmid: Vmid, config: &VmConfig) -> Result<()> {
     for volume in &borrowed(vmid, config) {
         check_overwrite(registry, volume).await?;
     }
@@ -119,7 +119,7 @@ fn borrowed(vmid: Vmid, config: &VmConfig) -> BTreeSet<VolumeId> {
 }
 
 /// Rejects a command of the monitor that could change one copy alone.
-pub async fn check_monitor(registry: &Registry, vmid: Vmid, command: &Command) -> Result<(), Error> {
+pub async fn check_monitor(registry: &Registry, vmid: Vmid, command: &Command) -> Result<()> {
     match command_name(command).filter(|name| changes_graph(name)) {
         Some(name) => reject(registry, vmid, &format!("the monitor's command '{name}' cannot be used")).await,
         None => Ok(()),
@@ -139,19 +139,14 @@ fn command_name(command: &Command) -> Option<String> {
 }
 
 /// Rejects a rollback that the replica rules out. [`before_write`] and [`admit`] would do so only after the VM is stopped.
-pub async fn check_rollback(
-    registry: &Registry,
-    vmid: Vmid,
-    now: &VmConfig,
-    next: &VmConfig,
-) -> Result<(), Error> {
+pub async fn check_rollback(registry: &Registry, vmid: Vmid, now: &VmConfig, next: &VmConfig) -> Result<()> {
     let Some(stored) = own_record(registry, vmid).await? else { return Ok(()) };
     sync::check_no_override(registry, vmid, &stored.value).await?;
     check_replicable(registry, vmid, &stored.value, now, next).await
 }
 
 /// Whether a synchronous job copies this volume of the guest.
-pub async fn is_copied(registry: &Registry, vmid: Vmid, volume: &VolumeId) -> Result<bool, Error> {
+pub async fn is_copied(registry: &Registry, vmid: Vmid, volume: &VolumeId) -> Result<bool> {
     Ok(own_record(registry, vmid).await?.is_some_and(|stored| is_replicated(&stored.value, volume)))
 }
 
@@ -163,7 +158,7 @@ async fn check_replicable(
     record: &Record,
     old: &VmConfig,
     new: &VmConfig,
-) -> Result<(), Error> {
+) -> Result<()> {
     let allows_async_state = eligibility::allows_async_state(registry, vmid).await?;
     let (old, new) = (applied(old), applied(new));
     eligibility::check_new_sata(registry, vmid, &old, &new).await?;
@@ -191,7 +186,7 @@ pub async fn before_write(
     replication: &Replication,
     vmid: Vmid,
     volumes: &[VolumeId],
-) -> Result<Option<WritePermit>, Error> {
+) -> Result<Option<WritePermit>> {
     scheduled::owner::before_write(replication, vmid, volumes).await?;
     match own_record(&replication.registry, vmid).await? {
         Some(_) => Ok(Some(control::allow_write(replication, vmid).await?)),
@@ -226,7 +221,7 @@ async fn admit(
     vmid: Vmid,
     (loaded, config): (&LoadedConfig, &VmConfig),
     transaction: &mut Transaction,
-) -> Result<Option<WritePermit>, Error> {
+) -> Result<Option<WritePermit>> {
     let registry = &replication.registry;
     let old = VmConfig::parse(&loaded.text);
     let old = old.map_err(|source| GuestError::ConfigSyntax { vmid: vmid.get(), source })?;
@@ -263,7 +258,7 @@ async fn admit_disks(
     (old, new): (&VmConfig, &VmConfig),
     record: &Record,
     transaction: &mut Transaction,
-) -> Result<Option<WritePermit>, Error> {
+) -> Result<Option<WritePermit>> {
     let registry = &replication.registry;
     if disk_lines(old) == disk_lines(new) {
         return Ok(None);
@@ -281,7 +276,7 @@ async fn admit_disks(
     let permit = control::allow_write(replication, vmid).await?;
     if let Some(stored) = store::sync_record(registry, vmid, Read::Latest).await? {
         let required = store::selection(registry, vmid, new).await?.required();
-        put(registry, vmid, transaction, &stored.value.with_volumes(required, now()), stored.version).await?;
+        store::put_sync(transaction, vmid, &stored.value.with_volumes(required, now()), stored.version);
     }
     Ok(Some(permit))
 }
@@ -299,7 +294,7 @@ async fn replicated(
     registry: &Registry,
     vmid: Vmid,
     config: &VmConfig,
-) -> Result<BTreeSet<(bool, String, String)>, Error> {
+) -> Result<BTreeSet<(bool, String, String)>> {
     let mut all = BTreeSet::new();
     for (is_next, config) in [(false, config.without_sections()), (true, applied(config))] {
         let volumes = store::selection(registry, vmid, &config).await?.volumes;

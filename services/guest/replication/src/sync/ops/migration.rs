@@ -27,9 +27,9 @@ use quorate_types::{Reason, Vmid};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::{is_replicated, own_record, put};
+use super::{is_replicated, own_record};
 use crate::{
-    Error, Replication,
+    Replication, Result,
     error::rejected,
     store::{self, Read, Stored},
     sync::{self, control, driver::Driver},
@@ -45,7 +45,7 @@ pub(crate) async fn plan(
     request: &BeginMigrationRequest,
     config: &VmConfig,
     begun: &mut BeginMigrationResponse,
-) -> Result<(), Error> {
+) -> Result<()> {
     let Some(Stored { value: record, .. }) = own_record(registry, vmid).await? else { return Ok(()) };
     let required = store::selection(registry, vmid, config).await?.required();
     let (target, storage) = (&request.target, &request.target_storage);
@@ -110,7 +110,7 @@ pub(super) async fn inspect(
     registry: &Registry,
     vmid: Vmid,
     record: &Record,
-) -> Result<Option<Vec<ReplicaVolume>>, Error> {
+) -> Result<Option<Vec<ReplicaVolume>>> {
     let request = deadline(InspectReplicaRequest { vmid: vmid.get(), check_start: false }, DEADLINE);
     let found = sync::client(registry, &record.replica)?.inspect_replica(request).await;
     let found = found.map_err(|status| sync::peer_error(vmid, &record.replica, status))?.into_inner();
@@ -126,7 +126,7 @@ pub(crate) async fn commit(
     (id, target): (&str, &str),
     (config, copied): (&VmConfig, &HashMap<String, String>),
     transaction: &mut Transaction,
-) -> Result<(), Error> {
+) -> Result<()> {
     let registry = &replication.registry;
     let stored = own_record(registry, vmid).await?;
     let selection = store::selection(registry, vmid, config).await?;
@@ -175,18 +175,19 @@ pub(crate) async fn commit(
             }
         }
     };
-    put(registry, vmid, transaction, &next, version).await
+    store::put_sync(transaction, vmid, &next, version);
+    Ok(())
 }
 
 /// Whether the guest's migration began as a live one.
-async fn is_live(registry: &Registry, vmid: Vmid) -> Result<bool, Error> {
+async fn is_live(registry: &Registry, vmid: Vmid) -> Result<bool> {
     use quorate_formats::migration::Record;
     let file = registry.store.get(&Record::path(vmid.get())).await?;
     Ok(file.is_some_and(|file| Record::parse(&file.content).map_or(true, |record| record.online)))
 }
 
 /// A VM that was resumed and paused again has written to its disks since it sent its memory.
-async fn check_not_resumed(vm: &Vm) -> Result<(), Error> {
+async fn check_not_resumed(vm: &Vm) -> Result<()> {
     vm.query_status().await.map_err(GuestError::qmp(vm.vmid))?;
     if vm.status() == "postmigrate" {
         return Ok(());
@@ -213,7 +214,7 @@ fn moved(
 }
 
 /// Removes from `volumes`, which a migration is about to delete from its source, those that have become the replica.
-pub async fn keep_replica(registry: &Registry, vmid: Vmid, volumes: &mut Vec<VolumeId>) -> Result<(), Error> {
+pub async fn keep_replica(registry: &Registry, vmid: Vmid, volumes: &mut Vec<VolumeId>) -> Result<()> {
     if volumes.is_empty() {
         return Ok(());
     }
@@ -231,7 +232,7 @@ pub async fn before_mirror(
     vm: &Arc<Vm>,
     arguments: &Value,
     ended: &CancellationToken,
-) -> Result<(), Error> {
+) -> Result<()> {
     let vmid = vm.vmid;
     let Some(Stored { value: record, .. }) =
         store::sync_record(&replication.registry, vmid, Read::Local).await?

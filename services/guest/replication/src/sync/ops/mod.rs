@@ -14,15 +14,11 @@ pub(crate) mod snapshot;
 pub(crate) mod verify;
 
 use guestd_registry::Registry;
-use quorate_client::Transaction;
-use quorate_formats::{
-    guest::VolumeId,
-    replication::{Mode, sync::Record},
-};
+use quorate_formats::{guest::VolumeId, replication::sync::Record};
 use quorate_types::Vmid;
 
 use crate::{
-    Error,
+    Result,
     error::wrong_role,
     store::{self, Read, Stored},
 };
@@ -30,7 +26,7 @@ use crate::{
 /// The record of a guest that this node owns. The caller has read the guest's configuration linearizably.
 ///
 /// Fails if the configuration was moved here without the record: this node's volumes may then be outdated.
-async fn own_record(registry: &Registry, vmid: Vmid) -> Result<Option<Stored<Record>>, Error> {
+async fn own_record(registry: &Registry, vmid: Vmid) -> Result<Option<Stored<Record>>> {
     let stored = store::sync_record(registry, vmid, Read::Local).await?;
     if let Some(Stored { value, .. }) = &stored {
         check_primary(registry, vmid, value)?;
@@ -38,7 +34,7 @@ async fn own_record(registry: &Registry, vmid: Vmid) -> Result<Option<Stored<Rec
     Ok(stored)
 }
 
-fn check_primary(registry: &Registry, vmid: Vmid, Record { primary, .. }: &Record) -> Result<(), Error> {
+fn check_primary(registry: &Registry, vmid: Vmid, Record { primary, .. }: &Record) -> Result<()> {
     if *primary == registry.node {
         return Ok(());
     }
@@ -53,15 +49,4 @@ fn check_primary(registry: &Registry, vmid: Vmid, Record { primary, .. }: &Recor
 /// Whether the record describes this volume.
 fn is_replicated(record: &Record, volume: &VolumeId) -> bool {
     record.volumes.contains(&volume.without_base().to_string())
-}
-
-/// Adds the write of a record that replaces `version`.
-async fn put(
-    registry: &Registry,
-    vmid: Vmid,
-    transaction: &mut Transaction,
-    record: &Record,
-    version: u64,
-) -> Result<(), Error> {
-    store::put_record(registry, transaction, (Mode::Sync, vmid), record.print(), version).await
 }

@@ -14,7 +14,7 @@ use quorate_types::Vmid;
 
 use super::{is_replicated, own_record};
 use crate::{
-    Error, Replication, peer,
+    Error, Replication, Result, peer,
     store::Stored,
     sync::{self, control, driver::Driver, replica, witness},
 };
@@ -59,12 +59,7 @@ pub async fn grow_copies<T, E: From<Error>>(
 
 /// Whether the replica confirms that its volume has the same size. A larger one would have old data where the grown disk has
 /// zeroes.
-async fn has_same_size(
-    registry: &Registry,
-    vmid: Vmid,
-    record: &Record,
-    volume: &VolumeId,
-) -> Result<bool, Error> {
+async fn has_same_size(registry: &Registry, vmid: Vmid, record: &Record, volume: &VolumeId) -> Result<bool> {
     let (id, bytes) = (volume.to_string(), registry.volumes.volume(volume).await?.virtual_bytes);
     let found = super::migration::inspect(registry, vmid, record).await;
     Ok(found.is_ok_and(|found| found.iter().flatten().any(|it| it.volume_id == id && it.bytes == bytes)))
@@ -77,7 +72,7 @@ async fn grow_replica(
     record: &Record,
     volume: &VolumeId,
     bytes: u64,
-) -> Result<bool, Error> {
+) -> Result<bool> {
     let request = ResizeReplicaRequest {
         vmid: vmid.get(),
         generation: record.generation,
@@ -96,7 +91,7 @@ pub(in crate::sync) async fn resize(
     replication: &Replication,
     caller: &str,
     request: ResizeReplicaRequest,
-) -> Result<ResizeReplicaResponse, Error> {
+) -> Result<ResizeReplicaResponse> {
     let (registry, vmid) = (&replication.registry, Vmid::try_from(request.vmid)?);
     let record = replica::authorize(registry, vmid, caller, request.generation).await?;
     let volume = replica::check_owned(registry, vmid, &record, &request.volume_id).await?;

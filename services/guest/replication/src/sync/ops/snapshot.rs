@@ -21,7 +21,7 @@ use quorate_types::{Reason, Vmid};
 
 use super::{is_replicated, own_record};
 use crate::{
-    Error, Replication,
+    Replication, Result,
     error::{failed, invalid_field, rejected},
     store::{self, Read},
     sync::{
@@ -44,7 +44,7 @@ async fn call(
     record: &Record,
     (action, name): (Action, &str),
     volumes: &[VolumeId],
-) -> Result<(), Error> {
+) -> Result<()> {
     let replicated = volumes.iter().filter(|volume| is_replicated(record, volume));
     let volume_ids: Vec<String> = replicated.map(ToString::to_string).collect();
     if volume_ids.is_empty() {
@@ -61,7 +61,7 @@ async fn call(
 }
 
 /// Checks that a snapshot can be taken, and frees its name on the replica. The caller holds the guest lock.
-pub async fn prepare(registry: &Registry, vmid: Vmid, name: &str, volumes: &[VolumeId]) -> Result<(), Error> {
+pub async fn prepare(registry: &Registry, vmid: Vmid, name: &str, volumes: &[VolumeId]) -> Result<()> {
     let Some(stored) = own_record(registry, vmid).await? else { return Ok(()) };
     call(registry, vmid, &stored.value, (Action::Delete, name), volumes).await.map_err(|error| {
         let cause = format!(
@@ -81,7 +81,7 @@ pub async fn create(
     vm: Option<&Vm>,
     name: &str,
     volumes: &[VolumeId],
-) -> Result<(), Error> {
+) -> Result<()> {
     let registry = &replication.registry;
     if own_record(registry, vmid).await?.is_none() {
         return Ok(());
@@ -127,13 +127,13 @@ async fn are_unchanged(registry: &Registry, vmid: Vmid, record: &Record) -> bool
 }
 
 /// Whether a request of the paused VM waits for its retry.
-pub(super) async fn has_failed_request(vm: &Vm) -> Result<bool, Error> {
+pub(super) async fn has_failed_request(vm: &Vm) -> Result<bool> {
     let seen = guestd_qemu::replication::observe::observe(vm).await?.vm;
     Ok(seen.fault.is_some() || seen.graph == replication_core::primary::Graph::Broken)
 }
 
 /// Deletes a snapshot from the replica. If that fails, it stays there with a warning.
-pub async fn delete(registry: &Registry, vmid: Vmid, name: &str, snapshot: &VmConfig) -> Result<(), Error> {
+pub async fn delete(registry: &Registry, vmid: Vmid, name: &str, snapshot: &VmConfig) -> Result<()> {
     let Some(stored) = own_record(registry, vmid).await? else { return Ok(()) };
     let volumes = Vec::from_iter(references::active(snapshot).iter().filter_map(|one| one.volume().cloned()));
     if let Err(error) = call(registry, vmid, &stored.value, (Action::Delete, name), &volumes).await {
@@ -150,7 +150,7 @@ pub(in crate::sync) async fn snapshot(
     registry: &Registry,
     caller: &str,
     request: SnapshotReplicaRequest,
-) -> Result<SnapshotReplicaResponse, Error> {
+) -> Result<SnapshotReplicaResponse> {
     let (vmid, name) = (Vmid::try_from(request.vmid)?, request.name.as_str());
     guestd_volumes::check_snapshot_name(name)?;
     // The lock makes a deletion wait for an earlier creation that the primary has given up on.
@@ -185,7 +185,7 @@ async fn create_here(
     record: &Record,
     name: &str,
     volumes: &[VolumeId],
-) -> Result<(), Error> {
+) -> Result<()> {
     let outdated =
         || rejected(vmid, Reason::ReplicaNotCurrent, "the replica became stale during the snapshot");
     if record.state != State::Current {
@@ -202,7 +202,7 @@ async fn create_here(
     delete_here(registry, name, volumes).await.and(Err(error))
 }
 
-async fn delete_here(registry: &Registry, name: &str, volumes: &[VolumeId]) -> Result<(), Error> {
+async fn delete_here(registry: &Registry, name: &str, volumes: &[VolumeId]) -> Result<()> {
     for volume in volumes {
         if registry.storages.has_native_snapshot(volume, name).await? {
             registry.storages.snapshot_volume(volume, SnapshotAction::Delete, name).await?;

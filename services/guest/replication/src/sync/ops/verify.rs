@@ -20,7 +20,7 @@ use tonic::Code;
 
 use super::{check_primary, snapshot::has_failed_request};
 use crate::{
-    Error, Replication, check_lock,
+    Error, Replication, Result, check_lock,
     error::rejected,
     store::{self, Read, Stored},
     sync::{
@@ -37,11 +37,7 @@ const PAUSE_BLOCKS: usize = 8;
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// Compares the copies, and returns the number of compared bytes. A difference makes the replica stale.
-pub(crate) async fn verify(
-    replication: &Replication,
-    id: JobId,
-    progress: &ProgressSink,
-) -> Result<u64, Error> {
+pub(crate) async fn verify(replication: &Replication, id: JobId, progress: &ProgressSink) -> Result<u64> {
     let (registry, vmid) = (&replication.registry, id.vmid);
     let config = registry.load_latest_vm_config(vmid).await?.config;
     check_lock(vmid, &config)?;
@@ -64,7 +60,7 @@ pub(crate) async fn verify(
 }
 
 /// The record, if the copies must be identical.
-async fn comparable(registry: &Registry, vmid: Vmid) -> Result<Stored<Record>, Error> {
+async fn comparable(registry: &Registry, vmid: Vmid) -> Result<Stored<Record>> {
     let not_current = |cause: String| rejected(vmid, Reason::ReplicaNotCurrent, cause);
     let stored = store::sync_record(registry, vmid, Read::Latest).await?;
     let stored = stored.ok_or_else(|| not_current("it has no synchronous replica".to_owned()))?;
@@ -88,7 +84,7 @@ struct Verifier<'a> {
 
 impl Verifier<'_> {
     /// The offset of a block in `range` that differs.
-    async fn window(&self, volume: &VolumeId, range: Range<u64>) -> Result<Option<u64>, Error> {
+    async fn window(&self, volume: &VolumeId, range: Range<u64>) -> Result<Option<u64>> {
         let end = range.end;
         let mut suspects = compare::differences(&self.driver, self.record, volume, range).await?;
         for _ in 1..PASSES {
@@ -102,7 +98,7 @@ impl Verifier<'_> {
         Ok(None)
     }
 
-    async fn still_different(&self, volume: &VolumeId, blocks: &[u64], end: u64) -> Result<Vec<u64>, Error> {
+    async fn still_different(&self, volume: &VolumeId, blocks: &[u64], end: u64) -> Result<Vec<u64>> {
         let mut left = Vec::new();
         for run in blocks.chunk_by(|block, next| block + BLOCK == *next) {
             let range = run[0]..end.min(run[run.len() - 1] + BLOCK);
@@ -112,7 +108,7 @@ impl Verifier<'_> {
     }
 
     /// Compares blocks while nothing writes. The guest lock keeps a stopped VM from starting, and a paused one from resuming.
-    async fn at_rest(&self, volume: &VolumeId, blocks: &[u64], end: u64) -> Result<Vec<u64>, Error> {
+    async fn at_rest(&self, volume: &VolumeId, blocks: &[u64], end: u64) -> Result<Vec<u64>> {
         let (registry, vmid) = (&self.driver.registry, self.driver.vmid);
         let _guest_lock = registry.lock_guest(vmid).await;
         // A migration or a backup pauses and resumes the VM without the guest lock.
@@ -131,7 +127,7 @@ impl Verifier<'_> {
     }
 
     /// Fails if the replica was resynchronized from scratch, or is not current.
-    async fn unchanged(&self) -> Result<Stored<Record>, Error> {
+    async fn unchanged(&self) -> Result<Stored<Record>> {
         let stored = comparable(&self.driver.registry, self.driver.vmid).await?;
         if stored.value.generation == self.record.generation {
             return Ok(stored);
@@ -141,7 +137,7 @@ impl Verifier<'_> {
     }
 
     /// Withdraws the replica, and returns the error for the caller.
-    async fn report(&self, key: &str, offset: u64) -> Result<Error, Error> {
+    async fn report(&self, key: &str, offset: u64) -> Result<Error> {
         let (registry, vmid) = (&self.driver.registry, self.driver.vmid);
         let Stored { value, version } = self.unchanged().await?;
         sync::commit(registry, vmid, version, &value.next_generation(Cause::CopyReplaced, now())).await?;
