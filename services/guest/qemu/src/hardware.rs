@@ -9,9 +9,7 @@ use guest_core::{
     balloon::Bounds,
     command_line::{LaunchContext, Running, options_of},
 };
-use quorate_daemon::atomic_file::AtomicWrite;
 use quorate_formats::guest::{VmConfig, state_disk::TPM};
-use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 
 use crate::{error::Error, state_file};
@@ -79,9 +77,7 @@ impl Hardware {
     }
 
     pub(crate) fn save(&self, directory: &Path) -> Result<(), Error> {
-        let path = directory.join(FILE);
-        let text = serde_json::to_vec(&Format::V1.marked(self)).expect("strings and numbers are JSON");
-        AtomicWrite::new().no_sync().write(&path, text).map_err(Error::file(path))
+        state_file::save(&directory.join(FILE), self)
     }
 
     pub(crate) async fn load(directory: &Path) -> Option<Self> {

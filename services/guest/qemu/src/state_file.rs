@@ -1,10 +1,20 @@
-//! Reads the JSON files in which an earlier guestd has recorded the state of a running process.
+//! The JSON files in which guestd records the state of a running process for a later guestd.
 
 use std::{fs, io, path::Path};
 
 use guestd_host::run_dir;
+use quorate_daemon::atomic_file::AtomicWrite;
+use quorate_state::Format;
 use rustix::io::Errno;
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::Error;
+
+/// Replaces a file atomically. It is not synced, because the process does not outlive the host.
+pub(crate) fn save(path: &Path, state: &impl Serialize) -> Result<(), Error> {
+    let text = serde_json::to_vec(&Format::V1.marked(state)).expect("strings and numbers are JSON");
+    AtomicWrite::new().no_sync().write(path, text).map_err(Error::file(path))
+}
 
 /// `None` if the file is missing, or permanently unreadable; that is logged with its `consequence`.
 ///

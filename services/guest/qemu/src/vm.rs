@@ -17,10 +17,8 @@ use guestd_host::{
     process::Process,
 };
 use parking_lot::Mutex;
-use quorate_daemon::atomic_file::AtomicWrite;
 use quorate_formats::guest::runtime::RuntimeFiles;
 use quorate_open_images::{OpenFiles, write_back};
-use quorate_state::Format;
 use quorate_types::Vmid;
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
@@ -400,9 +398,7 @@ pub fn tail(log: &std::path::Path) -> String {
 
 /// Writes the run state atomically.
 pub(crate) fn save_run_state(directory: &std::path::Path, run_state: &RunState) -> Result<(), Error> {
-    let path = directory.join(RUN_STATE_FILE);
-    let text = serde_json::to_vec(&Format::V1.marked(run_state)).expect("strings and numbers are JSON");
-    AtomicWrite::new().no_sync().write(&path, text).map_err(Error::file(path))
+    state_file::save(&directory.join(RUN_STATE_FILE), run_state)
 }
 
 /// Reads the run state; the default if it is missing or invalid.
@@ -451,6 +447,6 @@ mod tests {
         );
         let state: RunState = serde_json::from_str(text).unwrap();
         assert_eq!(state.io_errors["scsi0"], "read failed: Input/output error");
-        assert_eq!(serde_json::to_string(&Format::V1.marked(&state)).unwrap(), text);
+        assert_eq!(serde_json::to_string(&quorate_state::Format::V1.marked(&state)).unwrap(), text);
     }
 }

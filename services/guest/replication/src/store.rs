@@ -149,6 +149,14 @@ pub(crate) fn put_scheduled(
     transaction.put(replication::path(Mode::Scheduled, vmid), record.print(), Some(version));
 }
 
+/// Commits a transaction. Returns `false` if it conflicts with another write.
+pub(crate) async fn try_commit(registry: &Registry, transaction: Transaction) -> Result<bool> {
+    match registry.store.transact(transaction).await {
+        Err(error) if error.is_conflict() => Ok(false),
+        committed => Ok(committed.map(|_| true)?),
+    }
+}
+
 /// Creates the directory of a mode's records.
 pub(crate) async fn ensure_directory(registry: &Registry, mode: Mode) -> Result<()> {
     Ok(registry.store.ensure_dir(&replication::directory(mode)).await?)

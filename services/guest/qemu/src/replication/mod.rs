@@ -30,8 +30,6 @@ use guest_core::{
     qmp::Event,
 };
 use parking_lot::Mutex;
-use quorate_daemon::atomic_file::AtomicWrite;
-use quorate_state::Format;
 use replication_core::VolumeIdentity;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -111,9 +109,7 @@ impl State {
     }
 
     pub(crate) fn save(&self, directory: &Path) -> Result<(), Error> {
-        let path = directory.join(FILE);
-        let text = serde_json::to_vec(&Format::V1.marked(self)).expect("strings and numbers are JSON");
-        AtomicWrite::new().no_sync().write(&path, text).map_err(Error::file(path))
+        state_file::save(&directory.join(FILE), self)
     }
 
     fn is_connected(&self) -> bool {
@@ -309,6 +305,6 @@ mod tests {
         );
         let state: State = serde_json::from_str(text).unwrap();
         assert!(state.is_connected() && state.should_run);
-        assert_eq!(serde_json::to_string(&Format::V1.marked(&state)).unwrap(), text);
+        assert_eq!(serde_json::to_string(&quorate_state::Format::V1.marked(&state)).unwrap(), text);
     }
 }

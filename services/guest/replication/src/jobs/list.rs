@@ -6,10 +6,11 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use guestd_registry::{Error as GuestError, Registry, parse_config};
+use guestd_registry::{Error as GuestError, Registry};
 use guestd_volumes::{Placement, digest};
 use quorate_daemon::{client::deadline, telemetry::chain};
 use quorate_formats::{
+    guest::VmConfig,
     paths::REPLICATION_CFG,
     replication::{Definition, Mode, sync::State},
 };
@@ -17,7 +18,7 @@ use quorate_proto::guest::v1::{
     ListReplicationJobsRequest, ListReplicationJobsResponse, ReplicationJob,
     replication_job_service_client::ReplicationJobServiceClient,
 };
-use quorate_types::{GuestKind, Vmid};
+use quorate_types::Vmid;
 
 use super::{
     edit::Records,
@@ -103,18 +104,12 @@ impl View {
 }
 
 async fn read_guest(registry: &Registry, vmid: Vmid, listed: &Placement) -> Result<Guest> {
-    let mut placement = listed.clone();
-    let file = match registry.store.get(&placement.config_path(vmid)).await? {
-        Some(file) => Some(file),
-        // It has migrated or was destroyed since the list was made.
-        None => {
-            placement = registry.placement(vmid).await?.unwrap_or(placement);
-            registry.store.get(&placement.config_path(vmid)).await?
-        }
+    let (placement, config) = match store::guest(registry, vmid).await {
+        // The guest was destroyed since the list was made.
+        Err(Error::Registry(GuestError::GuestUnknown(_))) => (listed.clone(), VmConfig::default()),
+        found => found.map(|(placement, loaded)| (placement, loaded.config))?,
     };
-    let kind = GuestKind::of_index(&placement.kind);
-    let config = file.map(|file| parse_config(vmid, kind, file)).transpose()?.map(|it| it.config);
-    let selection = store::selection(registry, vmid, &config.unwrap_or_default()).await?;
+    let selection = store::selection(registry, vmid, &config).await?;
     Ok(Guest { placement, selection, records: Records::read(registry, vmid).await? })
 }
 

@@ -33,7 +33,7 @@ use quorate_formats::{
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
-use crate::{Error, Result};
+use crate::{Error, Result, store};
 
 /// Attempts of a change that conflicts with others.
 const ATTEMPTS: usize = 32;
@@ -86,13 +86,8 @@ where
 {
     for _ in 0..ATTEMPTS {
         let (transaction, result) = plan().await?;
-        if transaction.is_empty() {
+        if transaction.is_empty() || store::try_commit(registry, transaction).await? {
             return Ok(result);
-        }
-        match registry.store.transact(transaction).await {
-            Ok(_) => return Ok(result),
-            Err(error) if error.is_conflict() => {}
-            Err(error) => return Err(error.into()),
         }
         tokio::time::sleep(Duration::from_millis(rand::random_range(0..BACKOFF_MAX_MS))).await;
     }

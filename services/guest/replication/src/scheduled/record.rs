@@ -71,16 +71,7 @@ pub(super) async fn write(
         store::ensure_directory(registry, Mode::Scheduled).await?;
     }
     store::put_scheduled(&mut transaction, vmid, record, version);
-    commit(registry, transaction).await
-}
-
-/// Returns `false` if another write was first.
-pub(super) async fn commit(registry: &Registry, transaction: Transaction) -> Result<bool> {
-    match registry.store.transact(transaction).await {
-        Ok(_) => Ok(true),
-        Err(error) if error.is_conflict() => Ok(false),
-        Err(error) => Err(error.into()),
-    }
+    store::try_commit(registry, transaction).await
 }
 
 /// The record of a guest that this node owns, or the one that it would get.

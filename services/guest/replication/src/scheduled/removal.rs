@@ -134,7 +134,7 @@ async fn forget(registry: &Registry, id: JobId) -> Result<()> {
         if stored.version != 0 {
             transaction.delete(replication::path(Mode::Scheduled, id.vmid), Some(stored.version));
         }
-        record::commit(registry, transaction).await?
+        store::try_commit(registry, transaction).await?
     } else {
         record::write(registry, id.vmid, &stored.value, stored.version, transaction).await?
     };

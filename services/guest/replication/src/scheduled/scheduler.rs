@@ -190,7 +190,7 @@ impl Scheduler {
         if is_followed {
             let mut transaction = Transaction::default();
             transaction.put(REPLICATION_CFG, file.value.to_string(), Some(file.version));
-            is_settled &= record::commit(registry, transaction).await?;
+            is_settled &= store::try_commit(registry, transaction).await?;
         }
         let next = self.start(works);
         let pause = next
