@@ -5,7 +5,7 @@
 use std::{error::Error, path::Path, sync::Arc, time::Duration};
 
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, Scope, SearchEntry, ldap_escape};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 
 use super::{Failure, Kind, Realm};
@@ -27,8 +27,7 @@ fn tls(realm: &Realm) -> Result<ClientConfig, Box<dyn Error>> {
         Some(path) if path.is_dir() => rustls_native_certs::load_certs_from_paths(None, Some(path)),
         path => rustls_native_certs::load_certs_from_paths(path, None),
     };
-    let mut roots = RootCertStore::empty();
-    if roots.add_parsable_certificates(found.certs).0 == 0 {
+    if found.certs.is_empty() {
         return Err("found no CA certificate; check 'capath'".into());
     }
     let builder = ClientConfig::builder_with_provider(quorate_pki::tls::provider().into());
@@ -36,7 +35,9 @@ fn tls(realm: &Realm) -> Result<ClientConfig, Box<dyn Error>> {
         "tlsv1_3" => builder.with_protocol_versions(&[&rustls::version::TLS13])?,
         _ => builder.with_safe_default_protocol_versions()?,
     };
-    let builder = builder.with_root_certificates(roots);
+    let trust =
+        quorate_http::Trust::new(found.certs, builder.crypto_provider().signature_verification_algorithms);
+    let builder = builder.dangerous().with_custom_certificate_verifier(trust);
     let Some(path) = realm.get("cert") else { return Ok(builder.with_no_client_auth()) };
     let chain = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     let key = PrivateKeyDer::from_pem_file(realm.text("certkey"))

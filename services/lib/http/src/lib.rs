@@ -7,6 +7,7 @@ mod download;
 mod error;
 #[cfg(test)]
 mod tests;
+mod trust;
 
 use std::{net::IpAddr, time::Duration};
 
@@ -14,13 +15,14 @@ use bytes::Bytes;
 use http::{Method, Request, Response, Uri, header};
 use reqwest::{Proxy, RequestBuilder, Url, redirect::Policy};
 use rustls::{
-    ClientConfig, RootCertStore,
+    ClientConfig,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
 
 pub use crate::{
     download::{Download, Fetch},
     error::Error,
+    trust::Trust,
 };
 
 /// The time for an API call, from the name lookup to the end of the response.
@@ -40,7 +42,7 @@ pub fn is_valid_url(url: &Uri) -> bool {
 #[derive(Clone)]
 pub struct Client {
     proxy: Option<Proxy>,
-    extra_roots: RootCertStore,
+    extra_roots: Vec<CertificateDer<'static>>,
     is_insecure: bool,
 }
 
@@ -51,7 +53,7 @@ impl Client {
     /// [`Error::ProxyUrl`].
     pub fn new(proxy: Option<&str>) -> Result<Self, Error> {
         let proxy = proxy.filter(|url| !url.is_empty()).map(|url| parse_proxy(url).ok_or(Error::ProxyUrl));
-        Ok(Self { proxy: proxy.transpose()?, extra_roots: RootCertStore::empty(), is_insecure: false })
+        Ok(Self { proxy: proxy.transpose()?, extra_roots: Vec::new(), is_insecure: false })
     }
 
     /// Also trusts these CA certificates.
@@ -60,7 +62,7 @@ impl Client {
     /// [`Error::Roots`].
     pub fn with_roots(mut self, pem: &[u8]) -> Result<Self, Error> {
         for certificate in CertificateDer::pem_slice_iter(pem) {
-            self.extra_roots.add(certificate.map_err(|_| Error::Roots)?).map_err(|_| Error::Roots)?;
+            self.extra_roots.push(certificate.map_err(|_| Error::Roots)?);
         }
         if self.extra_roots.is_empty() { Err(Error::Roots) } else { Ok(self) }
     }
@@ -98,14 +100,15 @@ impl Client {
     /// so that a new CA needs no restart.
     async fn transport(&self, patience: Duration) -> Result<reqwest::Client, Error> {
         let of_host = tokio::task::spawn_blocking(|| rustls_native_certs::load_native_certs().certs).await;
-        let mut roots = self.extra_roots.clone();
-        roots.add_parsable_certificates(of_host.unwrap_or_default());
+        let roots = [of_host.unwrap_or_default(), self.extra_roots.clone()].concat();
         // This also installs the default provider, which reqwest needs to accept any certificate.
         #[expect(
             deprecated,
             reason = "ring has no post-quantum key exchange, but it is the one provider of this project"
         )]
-        let tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let tls = ClientConfig::builder();
+        let trust = Trust::new(roots, tls.crypto_provider().signature_verification_algorithms);
+        let tls = tls.dangerous().with_custom_certificate_verifier(trust).with_no_client_auth();
         let builder = reqwest::Client::builder()
             .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION")))
             .redirect(Policy::none())
