@@ -1,6 +1,9 @@
 //! Joining a cluster, and the way back when it fails.
 
-use clusterd::lifecycle::join::journal::{JoinJournal, resume};
+use clusterd::lifecycle::{
+    join::journal::{JoinJournal, resume},
+    journal::Journal as _,
+};
 use quorate_daemon::NodeConfig;
 use quorate_pki::token::JoinToken;
 use quorate_proto::gateway::v1::{

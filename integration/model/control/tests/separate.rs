@@ -1,8 +1,13 @@
 //! A node leaves its cluster and goes on alone.
 
-use clusterd::lifecycle::separate::journal::{self, SeparationJournal};
-use quorate_pki::ca::ClusterCa;
-use quorate_pki::paths::{CA_CERTIFICATE, CA_KEY};
+use clusterd::lifecycle::{
+    journal::Journal as _,
+    separate::journal::{self, SeparationJournal},
+};
+use quorate_pki::{
+    ca::ClusterCa,
+    paths::{CA_CERTIFICATE, CA_KEY},
+};
 use quorate_proto::gateway::v1::{CreateClusterRequest, SeparateNodeRequest, SeparateNodeResponse};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;

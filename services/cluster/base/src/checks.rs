@@ -27,6 +27,14 @@ pub struct Violation {
     pub metadata: Vec<(&'static str, String)>,
 }
 
+impl Violation {
+    /// Adds metadata.
+    pub fn with(&mut self, key: &'static str, value: impl ToString) -> &mut Self {
+        self.metadata.push((key, value.to_string()));
+        self
+    }
+}
+
 /// The checks that have failed so far.
 #[derive(Debug, Default)]
 pub struct Checks {
@@ -34,15 +42,15 @@ pub struct Checks {
 }
 
 impl Checks {
-    /// Records a failed check.
-    pub fn fail(&mut self, reason: Reason, subject: impl ToString, description: impl Into<String>) {
+    /// Records a failed check. The result takes its metadata, if it has any.
+    pub fn fail(
+        &mut self,
+        reason: Reason,
+        subject: impl ToString,
+        description: impl Into<String>,
+    ) -> &mut Violation {
         let (subject, description) = (subject.to_string(), description.into());
-        self.add(Violation { reason: reason.into(), subject, description, metadata: Vec::new() });
-    }
-
-    /// Records a failed check with metadata.
-    pub fn add(&mut self, violation: Violation) {
-        self.failed.push(violation);
+        self.failed.push_mut(Violation { reason: reason.into(), subject, description, metadata: Vec::new() })
     }
 
     /// Records the error of the node `by`, check by check if it lists any. `what` is stripped from its message.
@@ -51,7 +59,7 @@ impl Checks {
         if violations.is_empty() {
             let message = error.message();
             let message = message.strip_prefix(what).map_or(message, |rest| rest.trim_start_matches(": "));
-            self.add(Violation {
+            self.failed.push(Violation {
                 reason: error.reason_code().unwrap_or_else(|| Reason::Refused.into()),
                 subject: by.to_owned(),
                 description: message.trim_end_matches(&format!("; {NOTHING_CHANGED}")).to_owned(),
@@ -65,7 +73,7 @@ impl Checks {
                 .iter()
                 .any(|known| known.reason == violation.reason && known.subject == violation.subject)
             {
-                self.add(violation);
+                self.failed.push(violation);
             }
         }
     }
@@ -141,12 +149,8 @@ mod tests {
     #[test]
     fn one_failed_check_gives_the_error_its_reason_and_metadata() {
         let mut checks = Checks::default();
-        checks.add(Violation {
-            reason: Reason::NodeIdTaken.into(),
-            subject: "2".into(),
-            description: "node ID 2 is used by 'n3'".into(),
-            metadata: vec![("node", "n3".into())],
-        });
+        let why = "node ID 2 is used by 'n3'";
+        checks.fail(Reason::NodeIdTaken, 2, why).with("node", "n3");
 
         let error = over_the_wire(checks.finish("cannot admit node 'n2'").unwrap_err());
 

@@ -3,7 +3,9 @@
 use std::{fs, io, path::Path};
 
 use quorate_daemon::atomic_file::{self, AtomicWrite};
+use quorate_state::Format;
 use quorate_types::Reason;
+use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
@@ -25,6 +27,16 @@ fn failed(action: &str, path: &Path, error: &io::Error) -> Error {
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     let written = AtomicWrite::new().mode(mode).create_parents().write(path, content);
     written.map_err(|error| failed("write", path, &error))
+}
+
+/// Replaces a state file of version 1 with `value`, unless a newer release has written it.
+///
+/// # Errors
+/// `STATE_FORMAT_NEWER` or `FILE_NOT_WRITTEN`.
+pub fn replace_state(path: &Path, value: &impl Serialize, mode: u32) -> Result<()> {
+    Format::V1.check_file(path)?;
+    let content = serde_json::to_vec(&Format::V1.marked(value));
+    replace(path, &content.map_err(|error| Error::internal(error.to_string()))?, mode)
 }
 
 /// Reads a file; `None` if it does not exist.

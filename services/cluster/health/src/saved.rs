@@ -51,7 +51,6 @@ pub(super) fn read(path: &Path) -> Result<Vec<Finding>> {
 
 /// Writes the list, unless the file is from a newer release.
 pub(super) fn write(path: &Path, findings: Vec<Finding>) -> Result<()> {
-    Format::V1.check_file(path)?;
     let entry = |Finding { id, node, object, severity, since, check, reason, way_out, .. }| Entry {
         id,
         node,
@@ -62,9 +61,7 @@ pub(super) fn write(path: &Path, findings: Vec<Finding>) -> Result<()> {
         reason,
         way_out,
     };
-    let saved = Saved { findings: findings.into_iter().map(entry).collect() };
-    let content = serde_json::to_vec(&Format::V1.marked(&saved));
-    files::replace(path, &content.map_err(|error| Error::internal(error.to_string()))?, files::PRIVATE)
+    files::replace_state(path, &Saved { findings: findings.into_iter().map(entry).collect() }, files::PRIVATE)
 }
 
 #[cfg(test)]

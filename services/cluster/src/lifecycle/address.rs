@@ -123,11 +123,10 @@ async fn lookup(
         Some(address) => warnings.push(format!(
             "'{name}' was written to corosync.conf as {address}: the ring must not depend on a resolver"
         )),
-        None => checks.fail(
-            Reason::AddressUnresolvable,
-            name,
-            format!("'{name}' is not an IP address and does not resolve; specify an IP address"),
-        ),
+        None => {
+            let why = format!("'{name}' is not an IP address and does not resolve; specify an IP address");
+            checks.fail(Reason::AddressUnresolvable, name, why);
+        }
     }
     address.map(ScopedIp::from)
 }

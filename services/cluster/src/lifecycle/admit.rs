@@ -14,7 +14,7 @@ use quorate_pki::{
     paths::{self, CA_CERTIFICATE, CA_KEY},
 };
 use quorate_proto::{
-    gateway::v1::{AdmitNodeRequest, AdmitNodeResponse, CheckNodeResponse, ClusterNode},
+    gateway::v1::{AdmitNodeRequest, AdmitNodeResponse, CheckNodeResponse},
     membership::v1::GetStatusResponse,
 };
 use quorate_types::{NodeId, Reason};
@@ -25,7 +25,7 @@ use super::{
     candidate::{Candidate, ClusterView, Validated, check, validate},
     clock,
     create::make_directories,
-    link_probe, rekey, replace,
+    link_probe, overview, rekey, replace,
     tokens::{self, PresentedToken},
     withdraw,
 };
@@ -133,14 +133,8 @@ pub async fn would_admit(
     let Validated { candidate, current, view, node_id } =
         validate(node, &what, presented, request, received).await?;
     let here = |known: &&corosync_conf::Node| view.online.contains(&known.id.get());
-    let nodes = current.conf.nodes.iter().filter(here).map(|known| ClusterNode {
-        name: known.name.to_string(),
-        node_id: known.id.get(),
-        votes: known.votes,
-        link_addresses: known.addresses.values().cloned().collect(),
-        gateway_address: view.gateways.get(known.name.as_str()).cloned().unwrap_or_default(),
-        certificate_expires: None,
-    });
+    let nodes = current.conf.nodes.iter().filter(here);
+    let nodes = nodes.map(|known| overview::describe(known, view.gateways.get(known.name.as_str()).cloned()));
     Ok(CheckNodeResponse {
         node_id: node_id.map_or(0, NodeId::get),
         warnings: warnings(request, received, &current.conf),

@@ -26,6 +26,7 @@ use crate::{
     corosync::{self, COROSYNC_CONF},
     daemons::READ,
     error::{Context as _, Result},
+    lifecycle::journal::Journal as _,
 };
 
 const WHAT: &str = "cannot adopt the ring";

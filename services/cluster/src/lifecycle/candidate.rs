@@ -15,7 +15,7 @@ use quorate_types::{NodeId, NodeName, Protocols, Reason};
 use super::{online, replace, tokens::PresentedToken};
 use crate::{
     LocalNode,
-    checks::{Checks, Violation},
+    checks::Checks,
     corosync::{self, CurrentConf},
     error::{Context as _, Error, Result},
 };
@@ -150,15 +150,12 @@ fn check_token(presented: &PresentedToken, candidate: &Candidate, checks: &mut C
 fn check_versions(node: &LocalNode, request: &AdmitNodeRequest, checks: &mut Checks) {
     // These announce the same protocol, but their replicas are below the config store's lowest level.
     if let software @ ("0.1.0" | "0.2.0") = request.software_version.as_str() {
-        return checks.add(Violation {
-            reason: Reason::NodeOutdated.into(),
-            subject: request.node_name.clone(),
-            description: format!(
-                "the node runs version {software}, with which this cluster cannot synchronize; install the cluster's \
+        let why = format!(
+            "the node runs version {software}, with which this cluster cannot synchronize; install the cluster's \
                  version on the node"
-            ),
-            metadata: Vec::new(),
-        });
+        );
+        checks.fail(Reason::NodeOutdated, &request.node_name, why);
+        return;
     }
     let described = request.protocol.unwrap_or(ProtocolVersions { oldest: 1, newest: 1 });
     let theirs = Protocols::new(described.oldest, described.newest);
@@ -167,16 +164,15 @@ fn check_versions(node: &LocalNode, request: &AdmitNodeRequest, checks: &mut Che
     }
     let (ours, software) = (node.protocols, &request.software_version);
     let theirs = theirs.map_or_else(|| "none".to_owned(), |theirs| theirs.to_string());
-    checks.add(Violation {
-        reason: Reason::VersionIncompatible.into(),
-        subject: request.node_name.clone(),
-        description: format!(
-            "the node (version {software}) supports protocol {theirs}, this cluster ({}) protocol {ours}; install the \
+    let why = format!(
+        "the node (version {software}) supports protocol {theirs}, this cluster ({}) protocol {ours}; install the \
              cluster's version on the node, or upgrade the cluster first",
-            env!("CARGO_PKG_VERSION")
-        ),
-        metadata: vec![("protocol", theirs), ("protocol_of_cluster", ours.to_string())],
-    });
+        env!("CARGO_PKG_VERSION")
+    );
+    checks
+        .fail(Reason::VersionIncompatible, &request.node_name, why)
+        .with("protocol", theirs)
+        .with("protocol_of_cluster", ours);
 }
 
 /// Certificates and tokens have validity periods, so a node with a large skew would join but fail every TLS handshake.
@@ -208,17 +204,13 @@ pub fn check(
     if let Some(known) = replaced {
         replace::check(known, candidate, view, checks);
     } else if let Some(known) = known.filter(|_| unconfirmed.is_none()) {
-        checks.add(Violation {
-            reason: Reason::NodeNameTaken.into(),
-            subject: candidate.name.to_string(),
-            description: format!(
-                "the cluster already has a node '{}' (ID {}); if this node is its new installation, --force takes \
+        let why = format!(
+            "the cluster already has a node '{}' (ID {}); if this node is its new installation, --force takes \
                  its place with its guests ('pvecm delnode {}' would archive them); otherwise give this node another name \
                  with 'pvecm rename'",
-                candidate.name, known.id, candidate.name
-            ),
-            metadata: vec![("node_id", known.id.to_string())],
-        });
+            candidate.name, known.id, candidate.name
+        );
+        checks.fail(Reason::NodeNameTaken, &candidate.name, why).with("node_id", known.id);
     }
     check_addresses(conf, candidate, view, checks);
     for error in conf.check_for_join().errors {
@@ -231,15 +223,11 @@ pub fn check(
     let wanted =
         candidate.node_id.or(replaced.or(unconfirmed).map(|node| node.id)).or_else(|| conf.free_node_id())?;
     if let Some(holder) = conf.node(wanted).filter(|holder| holder.name != candidate.name) {
-        checks.add(Violation {
-            reason: Reason::NodeIdTaken.into(),
-            subject: wanted.to_string(),
-            description: format!(
-                "node ID {wanted} is used by node '{}'; choose another with --nodeid, or omit the option to get a free one",
-                holder.name
-            ),
-            metadata: vec![("node", holder.name.to_string())],
-        });
+        let why = format!(
+            "node ID {wanted} is used by node '{}'; choose another with --nodeid, or omit the option to get a free one",
+            holder.name
+        );
+        checks.fail(Reason::NodeIdTaken, wanted, why).with("node", &holder.name);
     }
     Some(wanted)
 }

@@ -38,6 +38,7 @@ use crate::{
     corosync::{COROSYNC_CONF, NewCluster, NewLink, TOKEN_COEFFICIENT_MS},
     error::{Context as _, Error, Result},
     files,
+    lifecycle::journal::Journal as _,
     name_probe::{self, NameConflict},
 };
 
@@ -168,7 +169,7 @@ async fn check(node: &LocalNode, what: &str, request: CreateClusterRequest) -> R
             let why = name_taken(&request.cluster_name, &found);
             match request.force {
                 true => warnings.push(why),
-                false => checks.fail(Reason::ClusterNameTaken, &request.cluster_name, why),
+                false => _ = checks.fail(Reason::ClusterNameTaken, &request.cluster_name, why),
             }
         }
     }
@@ -274,7 +275,7 @@ fn links(
 /// # Errors
 /// UNAVAILABLE if configd is down; `STATE_FORMAT_NEWER` for a journal of a newer release.
 pub(super) async fn check_standalone(node: &LocalNode, what: &str, checks: &mut Checks) -> Result<()> {
-    JoinJournal::check_format(&node.root)?;
+    quorate_state::Format::V1.check_file(&JoinJournal::path(&node.root))?;
     if let Some(SeparationJournal { cluster }) = SeparationJournal::read(&node.root)? {
         let why = format!(
             "the separation of this node from cluster '{cluster}' is incomplete; run 'pvecm separate' to complete it"
@@ -443,7 +444,7 @@ async fn roll_back(
     format!("the rollback was incomplete: {}", left.join("; "))
 }
 
-fn record_failure(left: &mut Vec<String>, done: Result<()>) {
+pub(super) fn record_failure(left: &mut Vec<String>, done: Result<()>) {
     left.extend(done.err().map(|error| error.message().to_owned()));
 }
 

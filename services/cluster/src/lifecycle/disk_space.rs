@@ -6,7 +6,7 @@ use nix::sys::statvfs::statvfs;
 use quorate_daemon::Root;
 use quorate_types::Reason;
 
-use crate::checks::{Checks, Violation};
+use crate::checks::Checks;
 
 /// Required free space in bytes: the new store beside the archived one, and the store's log (32 MiB).
 const FREE_MIN: u64 = 64 << 20;
@@ -29,12 +29,8 @@ fn evaluate(place: &str, free: u64, checks: &mut Checks) {
         return;
     }
     let (free, needed) = (free / MIB, FREE_MIN / MIB);
-    checks.add(Violation {
-        reason: Reason::NoSpace.into(),
-        subject: place.to_owned(),
-        description: format!("{place} has {free} MiB free, a node needs {needed} MiB; free up disk space"),
-        metadata: vec![("free_mib", free.to_string()), ("needed_mib", needed.to_string())],
-    });
+    let why = format!("{place} has {free} MiB free, a node needs {needed} MiB; free up disk space");
+    checks.fail(Reason::NoSpace, place, why).with("free_mib", free).with("needed_mib", needed);
 }
 
 #[cfg(test)]

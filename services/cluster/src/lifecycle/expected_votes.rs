@@ -115,7 +115,7 @@ async fn audit_with_quorum(node: Arc<LocalNode>, began: Option<prost_types::Time
     }
 }
 
-async fn audit_or_warn(node: &LocalNode, note: &str) {
+pub(super) async fn audit_or_warn(node: &LocalNode, note: &str) {
     if !audit(node, note).await {
         tracing::warn!(path = AUDIT_FILE, "cannot write the override to the audit file");
     }

@@ -100,9 +100,7 @@ async fn record(node: &LocalNode) {
         return;
     }
     node.log("root", &note).await;
-    if !expected_votes::audit(node, &note).await {
-        tracing::warn!(path = expected_votes::AUDIT_FILE, "cannot write the override to the audit file");
-    }
+    expected_votes::audit_or_warn(node, &note).await;
     if let Some(split) = found.split(node).await {
         tracing::error!(config_version = found.config_version, "{split}");
         node.log("root", &split).await;

@@ -98,10 +98,6 @@ async fn join_with_token(
     }
     let found = match checked {
         Ok(found) => found,
-        Err(error) if force && checks.passed() && is_from_older_member(&error) => {
-            let remedy = "to take the member's place, join through a member that runs this release";
-            return Err(rejected(&what, error).outcome(remedy));
-        }
         Err(error) if checks.passed() => return Err(rejected(&what, error)),
         Err(error) => {
             checks.merge(&member, &what, &error);
@@ -224,14 +220,6 @@ async fn preview(
     }
 }
 
-/// A member that predates replacement ignores `--force`, and reports the name as taken.
-fn is_from_older_member(error: &Error) -> bool {
-    let has_node_id = error.metadata("node_id").is_some();
-    error.has_violation(Reason::NodeNameTaken)
-        && has_node_id
-        && error.metadata(super::replace::REPLACEABLE).is_none()
-}
-
 fn rejected(what: &str, error: Error) -> Error {
     error.context(format!("{what}: the member rejected the request"))
 }
@@ -276,8 +264,11 @@ async fn request_admission(
 ) -> Result<AdmitNodeResponse> {
     let key = node.identity.current().key.clone();
     let csr_pem = key.request(&node.name).context(what)?;
-    let request =
-        authorized(plan, AdmitNodeRequest { csr_pem, ..application(node, plan) }, node.timeouts.member);
+    let request = with_token(
+        &plan.token,
+        AdmitNodeRequest { csr_pem, ..application(node, plan) },
+        node.timeouts.member,
+    );
     let answer = ClusterServiceClient::new(channel).admit_node(request).await;
     let mut answer = answer.map_err(|error| rejected(what, error.into()))?.into_inner();
     answer.warnings.extend(clock::warn_if_behind(answer.clock, SystemTime::now()));
@@ -287,7 +278,7 @@ async fn request_admission(
 /// Runs the member's admission checks.
 async fn check_admission(node: &LocalNode, plan: &Plan, channel: DaemonChannel) -> Result<CheckNodeResponse> {
     let message = CheckNodeRequest { admission: Some(application(node, plan)) };
-    let request = authorized(plan, message, node.timeouts.member);
+    let request = with_token(&plan.token, message, node.timeouts.member);
     let mut answer = ClusterServiceClient::new(channel).check_node(request).await?.into_inner();
     answer.warnings.extend(clock::warn_if_behind(answer.clock, SystemTime::now()));
     Ok(answer)
@@ -305,11 +296,6 @@ fn application(node: &LocalNode, plan: &Plan) -> AdmitNodeRequest {
         clock: Some(SystemTime::now().into()),
         protocol: Some(ProtocolVersions { oldest: node.protocols.oldest(), newest: node.protocols.newest() }),
     }
-}
-
-/// Adds the join token as the bearer credential.
-fn authorized<T>(plan: &Plan, message: T, limit: Duration) -> Request<T> {
-    with_token(&plan.token, message, limit)
 }
 
 fn with_token<T>(token: &JoinToken, message: T, limit: Duration) -> Request<T> {

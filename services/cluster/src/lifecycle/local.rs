@@ -2,9 +2,9 @@
 
 use std::time::SystemTime;
 
+use clusterd_base::retry;
 use quorate_daemon::{client::deadline, status};
 use quorate_proto::{config, membership, quorum};
-use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use crate::{
@@ -100,16 +100,7 @@ async fn retry_while_down<T, F>(timeouts: &Timeouts, call: impl Fn() -> F) -> Re
 where
     F: Future<Output = Result<T, Status>>,
 {
-    let end = Instant::now() + timeouts.restart;
-    loop {
-        match call().await {
-            Err(status) if is_transport_error(&status) && Instant::now() < end => {
-                tracing::debug!(reason = status.message(), "retrying a reload");
-                sleep(timeouts.pause).await;
-            }
-            response => return response,
-        }
-    }
+    retry::within(timeouts.restart, timeouts.pause, is_transport_error, call).await
 }
 
 /// A daemon's own errors carry a reason; those of the connection do not.

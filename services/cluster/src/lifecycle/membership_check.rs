@@ -52,11 +52,7 @@ impl Denial {
     }
 
     fn store(&self, path: &Path) {
-        if let Err(error) = Format::V1.check_file(path) {
-            return tracing::error!(%error, "cannot record that this node was removed");
-        }
-        let text = serde_json::to_vec(&Format::V1.marked(self)).expect("texts and numbers can be written");
-        if let Err(error) = files::replace(path, &text, files::PUBLIC) {
+        if let Err(error) = files::replace_state(path, self, files::PUBLIC) {
             tracing::error!(error = chain(&error), "cannot record that this node was removed");
         }
     }

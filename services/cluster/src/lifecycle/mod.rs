@@ -14,7 +14,7 @@
 //! | `maintenance` | certificate renewal and other periodic work |
 //! | `overview`, `host_load` | `GetCluster` and `GetNode` |
 //! | `address`, `clock`, `disk_space`, `guests`, `link_probe` | preconditions |
-//! | `local`, `readiness`, `voting`, `progress` | steps that several operations share |
+//! | `journal`, `local`, `readiness`, `voting`, `progress` | steps that several operations share |
 //!
 //! Every operation checks all its preconditions first and reports the failures together. A later failure is rolled back, and
 //! the error states the outcome.
@@ -31,6 +31,7 @@ pub mod file_override;
 mod guests;
 pub(crate) mod host_load;
 pub mod join;
+pub mod journal;
 pub mod link_probe;
 mod local;
 pub mod maintenance;

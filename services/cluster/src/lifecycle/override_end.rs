@@ -12,11 +12,7 @@ use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::{
-    LocalNode,
-    error::{Error, Result},
-    files,
-};
+use crate::{LocalNode, error::Result, files};
 
 /// Exists in clusterd's state directory while an override is active, so that an end by a reboot is logged too.
 const FILE: &str = "override.json";
@@ -80,11 +76,11 @@ fn read(path: &Path) -> Option<ExpectedOverride> {
 }
 
 fn write(path: &Path, active: Option<ExpectedOverride>) -> Result<()> {
-    Format::V1.check_file(path).map_err(|error| Error::internal(error.to_string()))?;
-    let Some(ExpectedOverride { expected_votes, .. }) = active else { return files::remove(path) };
-    let text =
-        serde_json::to_vec(&Format::V1.marked(&Active { expected_votes })).expect("a number can be written");
-    files::replace(path, &text, files::PUBLIC)
+    if let Some(ExpectedOverride { expected_votes, .. }) = active {
+        return files::replace_state(path, &Active { expected_votes }, files::PUBLIC);
+    }
+    Format::V1.check_file(path)?;
+    files::remove(path)
 }
 
 fn describe(

@@ -36,14 +36,7 @@ pub async fn cluster(node: &LocalNode) -> Result<GetClusterResponse> {
     for known in &conf.nodes {
         let gateway = node.gateway_of(known.name.as_str()).await;
         let certificate_expires = certificate_end(node, known.name.as_str()).await;
-        nodes.push(ClusterNode {
-            name: known.name.to_string(),
-            node_id: known.id.get(),
-            votes: known.votes,
-            link_addresses: known.addresses.values().cloned().collect(),
-            gateway_address: gateway.unwrap_or_default(),
-            certificate_expires,
-        });
+        nodes.push(ClusterNode { certificate_expires, ..describe(known, gateway) });
     }
     let ca_fingerprint = node.identity.current().ca_fingerprint();
     Ok(GetClusterResponse {
@@ -54,6 +47,18 @@ pub async fn cluster(node: &LocalNode) -> Result<GetClusterResponse> {
         transport: conf.totem.transport.to_string(),
         secure: conf.totem.is_protected(),
     })
+}
+
+/// A member as the API returns it, without the expiry of its certificate.
+pub(super) fn describe(known: &corosync_conf::Node, gateway: Option<String>) -> ClusterNode {
+    ClusterNode {
+        name: known.name.to_string(),
+        node_id: known.id.get(),
+        votes: known.votes,
+        link_addresses: known.addresses.values().cloned().collect(),
+        gateway_address: gateway.unwrap_or_default(),
+        certificate_expires: None,
+    }
 }
 
 /// Expiry of a node's published certificate.

@@ -160,7 +160,8 @@ fn check(
     let name = &target.name;
     if *name == node.name {
         let why = "it is the local node; run this command on another member";
-        return checks.fail(Reason::NodeIsLocal, name, why);
+        checks.fail(Reason::NodeIsLocal, name, why);
+        return;
     }
     let is_online = online(votes).contains(&target.id.get());
     if is_online && !force {

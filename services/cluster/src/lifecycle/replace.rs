@@ -24,13 +24,13 @@ use super::{
 };
 use crate::{
     LocalNode,
-    checks::{Checks, Violation},
+    checks::Checks,
     corosync::{self, Changed, Committed, CurrentConf},
     error::{Context as _, Error, Result},
 };
 
-/// Metadata of a `NODE_NAME_TAKEN` that `--nodeid` overrides.
-pub(super) const REPLACEABLE: &str = "replaceable";
+/// The metadata without which a joining node of release 0.2.1 assumes that this member cannot replace a node.
+const REPLACEABLE: &str = "replaceable";
 
 /// The member that the candidate asks to replace. A node whose first join never completed is admitted anew instead.
 pub(super) fn target<'a>(
@@ -62,15 +62,11 @@ pub(super) fn check(known: &Node, candidate: &Candidate, view: &ClusterView, che
     let is_same_host = known.addresses.values().any(is_its_address)
         || view.gateways.get(name.as_str()) == Some(&candidate.gateway.to_string());
     if !is_same_host && candidate.node_id.is_none() && !checks.has(Reason::NodeOnline) {
-        checks.add(Violation {
-            reason: Reason::NodeNameTaken.into(),
-            subject: name.to_string(),
-            description: format!(
-                "the cluster's offline node '{name}' has other addresses; if this node is its new installation, confirm that \
+        let why = format!(
+            "the cluster's offline node '{name}' has other addresses; if this node is its new installation, confirm that \
                  with --nodeid {id}; otherwise give this node another name with 'pvecm rename'"
-            ),
-            metadata: vec![("node_id", id.to_string()), (REPLACEABLE, true.to_string())],
-        });
+        );
+        checks.fail(Reason::NodeNameTaken, name, why).with("node_id", id).with(REPLACEABLE, true);
     }
 }
 

@@ -31,6 +31,7 @@ use crate::{
     corosync::COROSYNC_CONF,
     error::{Context as _, Error, Result},
     files,
+    lifecycle::journal::Journal as _,
 };
 
 /// Separates this node from its cluster.
@@ -92,28 +93,18 @@ async fn plan_separation(
     let first =
         format!("this node leaves the ring of cluster '{cluster}'; its keys and corosync.conf are removed");
     let steps = std::iter::once(first).chain(steps).collect();
-    let hints = hints(node, &cluster);
-    let plan = SeparateNodeResponse {
-        cluster_name: cluster.clone(),
-        steps,
-        warnings,
-        hints,
-        resumed: false,
-        node_name: node.name.to_string(),
-    };
-    Ok((plan, SeparationJournal { cluster }))
+    Ok((SeparateNodeResponse { warnings, ..response(node, &cluster, steps) }, SeparationJournal { cluster }))
 }
 
 fn resumed(node: &LocalNode, journal: &SeparationJournal) -> SeparateNodeResponse {
     let cluster = &journal.cluster;
-    SeparateNodeResponse {
-        cluster_name: cluster.clone(),
-        steps: vec![format!("the interrupted separation from cluster '{cluster}' is completed")],
-        warnings: Vec::new(),
-        hints: hints(node, cluster),
-        resumed: true,
-        node_name: node.name.to_string(),
-    }
+    let step = format!("the interrupted separation from cluster '{cluster}' is completed");
+    SeparateNodeResponse { resumed: true, ..response(node, cluster, vec![step]) }
+}
+
+fn response(node: &LocalNode, cluster: &str, steps: Vec<String>) -> SeparateNodeResponse {
+    let (cluster_name, node_name, hints) = (cluster.to_owned(), node.name.to_string(), hints(node, cluster));
+    SeparateNodeResponse { cluster_name, node_name, steps, hints, ..SeparateNodeResponse::default() }
 }
 
 fn hints(node: &LocalNode, cluster: &str) -> Vec<String> {

@@ -10,7 +10,7 @@ use super::{
     join::{self, journal::JoinJournal},
     separate::{self, journal::SeparationJournal},
 };
-use crate::LocalNode;
+use crate::{LocalNode, lifecycle::journal::Journal as _};
 
 const CREATE: &str = "ClusterService/CreateCluster";
 const JOIN: &str = "ClusterService/JoinCluster";

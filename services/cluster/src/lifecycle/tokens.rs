@@ -112,20 +112,13 @@ pub(super) async fn gateways(node: &LocalNode, conf: &corosync_conf::ClusterConf
     addresses
 }
 
-/// A token record with its ID and version.
-struct Stored {
-    id: TokenId,
-    record: TokenRecord,
-    version: u64,
-}
-
-async fn stored(store: &ConfigStore) -> Result<Vec<Stored>> {
+async fn stored(store: &ConfigStore) -> Result<Vec<PresentedToken>> {
     let mut found = Vec::new();
     for entry in store.list_recursive(TOKEN_DIRECTORY).await? {
         let Some(id) = entry.path.rsplit('/').next().and_then(|name| name.parse().ok()) else { continue };
         let Some(file) = store.get(&entry.path).await? else { continue };
         match TokenRecord::from_json(&file.content) {
-            Ok(record) => found.push(Stored { id, record, version: file.version }),
+            Ok(record) => found.push(PresentedToken { id, record, version: file.version }),
             Err(error) => {
                 tracing::warn!(path = entry.path, error = chain(&error), "invalid join token record");
             }
@@ -155,7 +148,7 @@ pub async fn list(node: &LocalNode) -> Result<ListTokensResponse> {
     tokens.sort_by_key(|token| (token.record.expires, token.id));
     let tokens = tokens
         .into_iter()
-        .map(|Stored { id, record, .. }| Token {
+        .map(|PresentedToken { id, record, .. }| Token {
             token_id: id.to_string(),
             expires: Some(timestamp(record.expires)),
             node_name: record.node_name,

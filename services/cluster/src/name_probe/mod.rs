@@ -7,6 +7,7 @@
 mod datagram;
 
 use std::{
+    convert::Infallible,
     io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -15,8 +16,10 @@ use std::{
 
 use corosync_conf::{ClusterConf, multicast_group};
 use futures_util::{StreamExt as _, future::Either, stream::FuturesUnordered};
-use quorate_daemon::multicast;
-use quorate_daemon::scoped::{self, ScopedIp};
+use quorate_daemon::{
+    multicast,
+    scoped::{self, ScopedIp},
+};
 use quorate_types::NodeName;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{
@@ -123,16 +126,12 @@ pub async fn respond(node: Arc<LocalNode>, shutdown: CancellationToken) {
             continue;
         };
         tokio::select! {
-                    () = changed => {}
-                    error = serve(&node.name, &cluster, &addresses) => {
-        // For example, the network has no multicast. The addresses may change, so retry.
-        tracing::debug!(%error, "cannot respond to cluster name probes");
-                        tokio::select! {
-                            () = tokio::time::sleep(REFRESH) => {}
-                            () = shutdown.cancelled() => {}
-                        }
-                    }
-                }
+            () = changed => {}
+            Err(error) = serve(&node.name, &cluster, &addresses) => {
+                tracing::debug!(%error, "cannot respond to cluster name probes");
+                shutdown.run_until_cancelled(tokio::time::sleep(REFRESH)).await;
+            }
+        }
     }
 }
 
@@ -148,28 +147,21 @@ fn own_cluster(node: &LocalNode) -> Option<(String, Vec<IpAddr>)> {
 }
 
 /// Replies to queries until a socket fails.
-async fn serve(name: &NodeName, cluster: &str, addresses: &[IpAddr]) -> io::Error {
-    let serving = async {
-        let group = multicast_group(cluster, 0, addresses[0].is_ipv6());
-        let join =
-            |socket: &Socket| addresses.iter().try_for_each(|&own| multicast::join(socket, group, own));
-        let queries = open(SocketAddr::new(group, PORT), join)?;
-        let replies = open(ScopedIp::from(addresses[0]).local(0)?, |_| Ok(()))?;
-        let mut buffer = [0; SIZE + 1];
-        loop {
-            let (length, from) = queries.recv_from(&mut buffer).await?;
-            let Some(query) = Query::decode(&buffer[..length]) else { continue };
-            let is_near = addresses.iter().any(|&own| share_a_network(from.ip(), own));
-            if is_near && query.is_about(cluster) {
-                tracing::info!(%from, "a host is trying to create a cluster with this cluster's name");
-                // The sender retransmits.
-                let _ = replies.send_to(&query.reply(name), from).await;
-            }
+async fn serve(name: &NodeName, cluster: &str, addresses: &[IpAddr]) -> io::Result<Infallible> {
+    let group = multicast_group(cluster, 0, addresses[0].is_ipv6());
+    let join = |socket: &Socket| addresses.iter().try_for_each(|&own| multicast::join(socket, group, own));
+    let queries = open(SocketAddr::new(group, PORT), join)?;
+    let replies = open(ScopedIp::from(addresses[0]).local(0)?, |_| Ok(()))?;
+    let mut buffer = [0; SIZE + 1];
+    loop {
+        let (length, from) = queries.recv_from(&mut buffer).await?;
+        let Some(query) = Query::decode(&buffer[..length]) else { continue };
+        let is_near = addresses.iter().any(|&own| share_a_network(from.ip(), own));
+        if is_near && query.is_about(cluster) {
+            tracing::info!(%from, "a host is trying to create a cluster with this cluster's name");
+            // The sender retransmits.
+            let _ = replies.send_to(&query.reply(name), from).await;
         }
-    };
-    let ended: io::Result<std::convert::Infallible> = serving.await;
-    match ended {
-        Err(error) => error,
     }
 }
 
@@ -224,7 +216,7 @@ mod tests {
             (found, elsewhere, other)
         };
         let (found, elsewhere, other) = tokio::select! {
-            error = serving => panic!("{error}"),
+            Err(error) = serving => panic!("{error}"),
             found = searches => found,
         };
         assert!(matches!(found, Some(NameConflict::Member { name, .. }) if name.as_str() == "hp1"));

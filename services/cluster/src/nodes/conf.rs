@@ -102,7 +102,7 @@ pub(super) fn check(node: &LocalNode, current: &ClusterConf, new: &ClusterConf, 
     let name = node.name.as_str();
     let before = current.node_named(name).map(|own| &own.addresses);
     match new.node_named(name).filter(|_| new.totem.cluster_name == current.totem.cluster_name) {
-        None => checks.fail(Reason::NodeNotListed, name, format!("the new file does not list '{name}'")),
+        None => _ = checks.fail(Reason::NodeNotListed, name, format!("the new file does not list '{name}'")),
         Some(own) => {
             let is_new = |(link, text): &(&u8, &String)| before.is_none_or(|old| old.get(link) != Some(text));
             for ip in own.addresses.iter().filter(is_new).filter_map(|(_, text)| scoped::ip_of(text)) {

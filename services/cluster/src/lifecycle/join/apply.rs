@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use clusterd_base::retry;
 use quorate_daemon::{
     client::{DaemonChannel, deadline},
     telemetry::chain,
@@ -13,7 +14,6 @@ use quorate_proto::{
     gateway::v1::{ConfirmNodeRequest, cluster_service_client::ClusterServiceClient},
 };
 use quorate_types::Reason;
-use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::{Admission, journal::JoinJournal, plan::Plan};
@@ -21,7 +21,7 @@ use crate::{
     LocalNode, corosync,
     error::{Context as _, Error, Result},
     files,
-    lifecycle::{progress::Progress, readiness, tokens, voting},
+    lifecycle::{journal::Journal as _, progress::Progress, readiness, tokens, voting},
 };
 
 /// This node's state before the join, for a rollback.
@@ -136,22 +136,14 @@ pub(super) async fn complete(
 
 /// Retries until the timeout, because the member's view of the ring may lag.
 async fn request_promotion(node: &LocalNode, journal: &JoinJournal) -> Result<()> {
-    let end = Instant::now() + node.timeouts.confirm;
-    loop {
-        let Err(error) = call_confirm_node(node, journal).await else { return Ok(()) };
-        let is_retryable = match error.code() {
-            Code::Aborted if error.is(Reason::ConfRolledBack) => false,
-            Code::Unavailable | Code::Aborted | Code::Unknown | Code::DeadlineExceeded | Code::Cancelled => {
-                true
-            }
-            Code::FailedPrecondition => error.is(Reason::NotQuorate) || error.is(Reason::NodeNotInRing),
-            _ => false,
-        };
-        if !is_retryable || Instant::now() >= end {
-            return Err(error);
-        }
-        sleep(node.timeouts.pause).await;
-    }
+    let may_pass = |error: &Error| match error.code() {
+        Code::Aborted => !error.is(Reason::ConfRolledBack),
+        Code::Unavailable | Code::Unknown | Code::DeadlineExceeded | Code::Cancelled => true,
+        Code::FailedPrecondition => error.is(Reason::NotQuorate) || error.is(Reason::NodeNotInRing),
+        _ => false,
+    };
+    retry::within(node.timeouts.confirm, node.timeouts.pause, may_pass, || call_confirm_node(node, journal))
+        .await
 }
 
 async fn call_confirm_node(node: &LocalNode, journal: &JoinJournal) -> Result<()> {

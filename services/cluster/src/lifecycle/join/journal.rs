@@ -2,23 +2,14 @@
 //!
 //! It is written before the local corosync.conf, and removed after the promotion or the rollback.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
-use quorate_daemon::Root;
-use quorate_state::Format;
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
 
-use crate::{
-    LocalNode,
-    error::{Error, Result},
-    files,
-    lifecycle::STATE_DIR,
-};
+use crate::{LocalNode, lifecycle::journal::Journal};
 
-const FILE: &str = "joining.json";
 /// Bounds of the retry backoff. Retries never stop: until one succeeds the node has no votes, and the cluster may lack
 /// quorum for a long time.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -40,51 +31,9 @@ pub struct JoinJournal {
     pub tree_set_aside: bool,
 }
 
-impl JoinJournal {
-    fn path(root: &Root) -> PathBuf {
-        root.state_dir(STATE_DIR).join(FILE)
-    }
-
-    /// Writes the journal.
-    ///
-    /// # Errors
-    /// INTERNAL if the file cannot be written.
-    pub fn write(&self, root: &Root) -> Result<()> {
-        // No version marker: the first release rejects unknown fields.
-        let text = serde_json::to_vec(self).expect("strings and a number");
-        files::replace(&Self::path(root), &text, files::PRIVATE)
-    }
-
-    /// Reads the journal; `None` if no join is in progress.
-    ///
-    /// # Errors
-    /// INTERNAL or DATA_LOSS if the file cannot be read; FAILED_PRECONDITION if it is from a newer release.
-    pub fn read(root: &Root) -> Result<Option<Self>> {
-        let Some(text) = files::read(&Self::path(root))? else {
-            return Ok(None);
-        };
-        Format::V1.check(Self::path(root).display(), &text)?;
-        serde_json::from_slice(&text).map(Some).map_err(|error| {
-            let message = format!("{} cannot be read: {error}", Self::path(root).display());
-            Error::new(Code::DataLoss, Reason::JoinNoteDamaged, message)
-        })
-    }
-
-    /// Checks that a new join would not replace the file of a newer release.
-    ///
-    /// # Errors
-    /// FAILED_PRECONDITION.
-    pub fn check_format(root: &Root) -> Result<()> {
-        Ok(Format::V1.check_file(&Self::path(root))?)
-    }
-
-    /// Removes the journal.
-    ///
-    /// # Errors
-    /// INTERNAL if the file cannot be removed.
-    pub fn remove(root: &Root) -> Result<()> {
-        files::remove(&Self::path(root))
-    }
+impl Journal for JoinJournal {
+    const FILE: &str = "joining.json";
+    const DAMAGED: Reason = Reason::JoinNoteDamaged;
 }
 
 /// Resumes an interrupted join, retrying until it completes or `shutdown`.
@@ -137,7 +86,10 @@ pub async fn resume(node: &LocalNode, shutdown: CancellationToken) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_daemon::Root;
+
     use super::*;
+    use crate::files;
 
     #[test]
     fn a_note_is_there_until_it_is_removed() {
@@ -174,6 +126,9 @@ mod tests {
 
         std::fs::write(&path, r#"{"format_version":2}"#).unwrap();
         let rejected = JoinJournal::read(&root).unwrap_err();
-        assert!(rejected.is(Reason::StateFormatNewer) && rejected.message().contains(FILE), "{rejected}");
+        assert!(
+            rejected.is(Reason::StateFormatNewer) && rejected.message().contains(JoinJournal::FILE),
+            "{rejected}"
+        );
     }
 }

@@ -15,7 +15,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{authorized, plan::Plan};
+use super::{plan::Plan, with_token};
 use crate::{
     LocalNode,
     checks::Checks,
@@ -57,7 +57,7 @@ pub(super) async fn check(
     for blocked in blocked(plan, found, &sockets, &ports, node.timeouts.probe).await {
         match force {
             true => plan.warnings.push(blocked),
-            false => checks.fail(Reason::LinkBlocked, node.name.as_str(), blocked),
+            false => _ = checks.fail(Reason::LinkBlocked, node.name.as_str(), blocked),
         }
     }
 }
@@ -161,7 +161,8 @@ async fn ask(plan: &Plan, member: &ClusterNode, mark: &[u8]) -> Option<Vec<bool>
     let channel: DaemonChannel = peer::connect(&member.gateway_address, config, LIMIT).await.ok()?;
     let link_addresses = plan.addresses.iter().map(|address| address.ip.to_string()).collect();
     let request = ProbeLinksRequest { link_addresses, mark: mark.to_vec().into() };
-    let answer = ClusterServiceClient::new(channel).probe_links(authorized(plan, request, LIMIT)).await;
+    let answer =
+        ClusterServiceClient::new(channel).probe_links(with_token(&plan.token, request, LIMIT)).await;
     match answer {
         Ok(answer) => Some(answer.into_inner().heard),
         Err(error) => {

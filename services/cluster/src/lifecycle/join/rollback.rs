@@ -12,9 +12,9 @@ use super::{
 };
 use crate::{
     LocalNode,
-    error::{Error, Result},
+    error::Error,
     files,
-    lifecycle::progress::Progress,
+    lifecycle::{create::record_failure, journal::Journal as _, progress::Progress},
 };
 
 /// Outcome of `WithdrawNode`.
@@ -144,8 +144,4 @@ async fn restore_store(node: &LocalNode, snapshot: &Snapshot, left: &mut Vec<Str
             return;
         }
     }
-}
-
-fn record_failure(left: &mut Vec<String>, done: Result<()>) {
-    left.extend(done.err().map(|error| error.message().to_owned()));
 }

@@ -9,7 +9,7 @@ use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::{
     floating_address,
     guest::{creation, lease},
-    paths::{GuestPath, REPLICATION_CFG, TOKEN_CFG},
+    paths::{GuestPath, REPLICATION_CFG, TOKEN_CFG, is_below},
     ssh_keys::{self, KEY_FILES},
 };
 use quorate_pki::{
@@ -173,10 +173,6 @@ fn is_secret(path: &str) -> bool {
 fn descending<'a>(paths: impl Iterator<Item = &'a str>) -> impl Iterator<Item = &'a str> {
     let paths: BTreeSet<&str> = paths.collect();
     paths.into_iter().rev()
-}
-
-fn is_below(path: &str, top: &str) -> bool {
-    path.strip_prefix(top).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Whether `path` is in another node's directory.

@@ -1,23 +1,14 @@
 //! The journal of a separation, from which clusterd resumes after a crash.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
-use quorate_daemon::Root;
-use quorate_state::Format;
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
 
-use crate::{
-    LocalNode,
-    error::{Error, Result},
-    files,
-    lifecycle::STATE_DIR,
-};
+use crate::{LocalNode, error::Result, lifecycle::journal::Journal};
 
-const FILE: &str = "separating.json";
 /// Bounds of the retry backoff. Retries never stop, since a separation cannot be rolled back.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -29,43 +20,9 @@ pub struct SeparationJournal {
     pub cluster: String,
 }
 
-impl SeparationJournal {
-    fn path(root: &Root) -> PathBuf {
-        root.state_dir(STATE_DIR).join(FILE)
-    }
-
-    /// Writes the journal.
-    ///
-    /// # Errors
-    /// INTERNAL if the file cannot be written.
-    pub fn write(&self, root: &Root) -> Result<()> {
-        // No version marker: the first release rejects unknown fields.
-        let text = serde_json::to_vec(self).expect("a text can be written");
-        files::replace(&Self::path(root), &text, files::PRIVATE)
-    }
-
-    /// Reads the journal; `None` if no separation is in progress.
-    ///
-    /// # Errors
-    /// INTERNAL or DATA_LOSS if the file cannot be read; FAILED_PRECONDITION if it is from a newer release.
-    pub fn read(root: &Root) -> Result<Option<Self>> {
-        let Some(text) = files::read(&Self::path(root))? else {
-            return Ok(None);
-        };
-        Format::V1.check(Self::path(root).display(), &text)?;
-        serde_json::from_slice(&text).map(Some).map_err(|error| {
-            let message = format!("{} cannot be read: {error}", Self::path(root).display());
-            Error::new(Code::DataLoss, Reason::SeparationNoteDamaged, message)
-        })
-    }
-
-    /// Removes the journal.
-    ///
-    /// # Errors
-    /// INTERNAL if the file cannot be removed.
-    pub fn remove(root: &Root) -> Result<()> {
-        files::remove(&Self::path(root))
-    }
+impl Journal for SeparationJournal {
+    const FILE: &str = "separating.json";
+    const DAMAGED: Reason = Reason::SeparationNoteDamaged;
 }
 
 /// Resumes an interrupted separation, retrying until it completes or `shutdown`.
@@ -96,7 +53,10 @@ async fn resume_once(node: &LocalNode) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_daemon::Root;
+
     use super::*;
+    use crate::files;
 
     #[test]
     fn a_note_is_there_until_it_is_removed() {
@@ -121,6 +81,9 @@ mod tests {
 
         std::fs::write(&path, r#"{"format_version":2}"#).unwrap();
         let rejected = SeparationJournal::read(&root).unwrap_err();
-        assert!(rejected.is(Reason::StateFormatNewer) && rejected.message().contains(FILE), "{rejected}");
+        assert!(
+            rejected.is(Reason::StateFormatNewer) && rejected.message().contains(SeparationJournal::FILE),
+            "{rejected}"
+        );
     }
 }

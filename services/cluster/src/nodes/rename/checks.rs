@@ -16,7 +16,7 @@ use crate::{
     checks::Checks,
     copies, corosync,
     error::{Context as _, Result},
-    lifecycle::{join::journal::JoinJournal, readiness, separate::ha},
+    lifecycle::{join::journal::JoinJournal, journal::Journal as _, readiness, separate::ha},
 };
 
 /// Checks that this node can get the name `new`, and returns warnings. `marked` is the old name in the marker of `new`.
