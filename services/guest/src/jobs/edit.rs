@@ -1,4 +1,4 @@
-//! Changes of `jobs.cfg`. Its other sections and its comments are kept.
+//! Adding, changing and deleting the jobs in `jobs.cfg`. Its other sections and its comments are kept.
 
 use quorate_client::Priority;
 use quorate_formats::{

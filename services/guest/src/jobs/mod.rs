@@ -8,7 +8,7 @@
 //! | `report.rs` | the cluster log and the metrics |
 //! | `findings.rs` | jobs that fail or cannot run, for `pvecm doctor` |
 //! | `list.rs` | `pvesm jobs` |
-//! | `edit.rs` | changes of `jobs.cfg` |
+//! | `edit.rs` | adding, changing and deleting jobs |
 //! | `one_time.rs` | a job that runs once, on request |
 //! | `single.rs` | the same for one guest |
 

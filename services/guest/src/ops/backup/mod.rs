@@ -7,6 +7,7 @@
 //! | `run.rs` | a backup: lock, write, unlock, prune |
 //! | `vm.rs`, `host_disk.rs`, `container.rs` | the content of an archive: disks, or files |
 //! | `archives.rs`, `retention/` | destination and listing of archives; pruning |
+//! | `earlier_guests.rs` | the archives of an earlier guest with the same VMID |
 //! | `vma_writer.rs`, `tar.rs` | blocking I/O on VMA and tar archives |
 //! | `compression.rs` | gzip, zstd and lzop |
 //! | `stream.rs` | archives that a caller receives or sends |
