@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use bytes::Bytes;
-
 use super::{Root, Tree, check::Plan, may_be_guest};
 use crate::{
     entry::{Entry, Head, Kind},
@@ -150,14 +148,5 @@ impl Tree {
         }
         tree.entries = entries;
         tree
-    }
-}
-
-impl Effect {
-    /// The content to persist; `None` if the stored content is still valid.
-    #[must_use]
-    pub fn content(&self, tree: &Tree) -> Option<Bytes> {
-        let entry = tree.entry(self.inode)?;
-        (self.touched == Touched::Content && !entry.is_directory()).then(|| entry.content().clone())
     }
 }
