@@ -103,7 +103,7 @@ pub(super) fn warnings(reports: &[NodeReport]) -> Vec<Finding> {
             false,
             Reason::VolumeUnreferenced,
             "no configuration names",
-            "add them to their guests with 'qm rescan' or 'pct rescan', which skip shared storages and reused VMIDs, or delete unneeded ones with 'pvesm free'",
+            "add them to their guests with 'qm rescan' or 'pct rescan', which only list a volume that may be an earlier guest's, or delete unneeded ones with 'pvesm free'",
         ),
     ] {
         let mut by_node: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
