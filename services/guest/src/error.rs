@@ -218,6 +218,11 @@ impl Error {
         move |source| error(source).into()
     }
 
+    /// A field of the request is invalid.
+    pub(crate) fn invalid(field: &'static str, reason: impl Into<String>) -> Self {
+        RegistryError::InvalidField { field, reason: reason.into() }.into()
+    }
+
     /// For `map_err`: names the key in an error about its volume or its storage.
     pub(crate) fn about_key<E: Into<Self>>(key: &str) -> impl Fn(E) -> Self {
         move |error| match error.into() {

@@ -33,11 +33,7 @@ pub(crate) async fn run(
     let options = request.options.unwrap_or_default();
     check_notification(&options.notification)?;
     if options.vmid != 0 {
-        return Err(RegistryError::InvalidField {
-            field: "options.vmid",
-            reason: "expected 0; use vmids".to_owned(),
-        }
-        .into());
+        return Err(Error::invalid("options.vmid", "expected 0; use vmids"));
     }
     let plan = Plan::of_request(guests, &options, further, access).await?;
     let mut job = Job::new(guests, plan, local.iter().copied().collect(), progress);
@@ -96,7 +92,7 @@ async fn select(guests: &Guests, request: &RunBackupJobRequest) -> Result<(BTree
         _ => {
             let reason =
                 "expected exactly one of a list of VMIDs, 'pool' and 'all' (with an optional 'exclude')";
-            return Err(RegistryError::InvalidField { field: "vmids", reason: reason.to_owned() }.into());
+            return Err(Error::invalid("vmids", reason));
         }
     };
     let remote = placements.iter().filter(|(_, placement)| placement.node != guests.node);
@@ -118,7 +114,7 @@ pub(crate) fn check_notification(settings: &[ConfigEntry]) -> Result<(), Error> 
         excerpt(key),
         excerpt(value)
     );
-    Err(RegistryError::InvalidField { field: "notification", reason }.into())
+    Err(Error::invalid("notification", reason))
 }
 
 /// Validates the hints and the overrides. The gateway does not inspect them, so none may select a storage or a policy.
@@ -132,7 +128,7 @@ fn further_settings(request: &RunBackupJobRequest, access: Access) -> Result<Vec
     let check = |field, entries: &[ConfigEntry], is_allowed: fn(&str) -> bool| {
         if let Some(entry) = entries.iter().find(|entry| !is_allowed(&entry.key)) {
             let reason = format!("'{}' is not supported in a one-time job", excerpt(&entry.key));
-            return Err(RegistryError::InvalidField { field, reason }.into());
+            return Err(Error::invalid(field, reason));
         }
         check_settings(field, entries.to_vec(), access)
     };

@@ -45,8 +45,8 @@ pub(crate) async fn run_part(
 ) -> Result<Archive, Error> {
     let (vmid, responses) = (Vmid::try_from(request.vmid)?, caller.responses.clone());
     let has_script = plan.script().is_some();
-    let mut job =
-        Job::new(guests, plan, vec![vmid], progress).with_outlet(request.streamed.then_some(caller));
+    let mut job = Job::new(guests, plan, vec![vmid], progress);
+    job.outlet = request.streamed.then_some(caller);
     // A VMID that no node has belongs to no node's job.
     if matches!(guests.load_config(vmid).await, Err(RegistryError::GuestUnknown(_))) {
         return Err(RegistryError::GuestUnknown(vmid.get()).into());

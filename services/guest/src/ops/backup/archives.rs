@@ -14,10 +14,7 @@ use quorate_storage::content::is_protected;
 use quorate_types::Vmid;
 
 use super::plan::Plan;
-use crate::{
-    error::{Error, RegistryError},
-    guests::Guests,
-};
+use crate::{error::Error, guests::Guests};
 
 /// Maximum size of an archive's notes, in bytes.
 pub(crate) const NOTES_MAX: usize = 64 << 10;
@@ -41,8 +38,7 @@ pub(crate) struct Destination {
 
 /// Parses a retention policy.
 pub(super) fn parse_retention(text: &str) -> Result<Retention, Error> {
-    text.parse::<Retention>()
-        .map_err(|why| RegistryError::InvalidField { field: "prune_backups", reason: why.to_string() }.into())
+    text.parse::<Retention>().map_err(|why| Error::invalid("prune_backups", why.to_string()))
 }
 
 /// Resolves the destination of a backup.
@@ -63,20 +59,7 @@ pub(super) async fn destination(guests: &Guests, plan: &Plan) -> Result<Destinat
         default = default.filter(|_| !settings.contains_key("maxfiles"));
         (online.prepare(DUMP).await?, Some(storage.to_owned()), keep)
     } else {
-        let directory = PathBuf::from(&request.directory);
-        let checked = directory.clone();
-        if !guests
-            .storages
-            .place(&directory)
-            .await
-            .io(move || Ok(checked.is_absolute() && checked.is_dir()))
-            .await?
-        {
-            let reason =
-                format!("'{}' is not a directory on this node; expected an absolute path", request.directory);
-            return Err(RegistryError::InvalidField { field: "directory", reason }.into());
-        }
-        (directory, None, requested)
+        (existing_directory(guests, "directory", &request.directory).await?, None, requested)
     };
     let default = default.filter(|_| keep.is_none()).map(parse_retention).transpose()?;
     let (is_from_defaults, keep) = (plan.has_default_destination || default.is_some(), keep.or(default));
@@ -87,6 +70,20 @@ pub(super) async fn destination(guests: &Guests, plan: &Plan) -> Result<Destinat
         keep,
         is_from_defaults,
     })
+}
+
+/// Validates a directory of the host that the request's `field` names.
+pub(super) async fn existing_directory(
+    guests: &Guests,
+    field: &'static str,
+    path: &str,
+) -> Result<PathBuf, Error> {
+    let directory = PathBuf::from(path);
+    let place = guests.storages.place(&directory).await;
+    let found =
+        place.io(move || Ok((directory.is_absolute() && directory.is_dir()).then_some(directory))).await?;
+    let reason = || format!("'{path}' is not a directory on this node; expected an absolute path");
+    found.ok_or_else(|| Error::invalid(field, reason()))
 }
 
 /// Opens a file of a backup. Others may write to its directory, so a symbolic link is not followed, nor a FIFO waited for.

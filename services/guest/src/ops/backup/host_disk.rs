@@ -22,7 +22,7 @@ use crate::{
 const SECTOR_BYTES: u64 = 512;
 
 /// One such disk.
-pub(super) struct HostDisk {
+pub(crate) struct HostDisk {
     pub(super) key: String,
     pub(super) path: PathBuf,
     pub(super) bytes: u64,

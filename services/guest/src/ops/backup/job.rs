@@ -48,11 +48,6 @@ impl Job {
         Self { guests: guests.clone(), plan, outlet: None, progress: progress.with_levels(), unannounced }
     }
 
-    /// Streams the archive, if there is an outlet.
-    pub(crate) fn with_outlet(self, outlet: Option<Outlet>) -> Self {
-        Self { outlet, ..self }
-    }
-
     /// Writes the first lines of the log, once.
     pub(crate) fn announce(&mut self) {
         let Some(vmids) = self.unannounced.take() else { return };

@@ -65,7 +65,7 @@ pub(crate) fn check_settings(
     entries: Vec<ConfigEntry>,
     access: Access,
 ) -> Result<Vec<(String, String)>, Error> {
-    let invalid = |reason| Err(RegistryError::InvalidField { field, reason }.into());
+    let invalid = |reason| Err(Error::invalid(field, reason));
     if entries.len() > SETTINGS_MAX {
         return invalid(format!("too many: the limit is {SETTINGS_MAX}"));
     }

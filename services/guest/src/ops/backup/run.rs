@@ -28,7 +28,7 @@ use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
 use quorate_types::{GuestKind, Reason, Vmid};
 
 use super::{
-    archives::{Destination, NOTES_MAX, describe, destination, open},
+    archives::{Destination, NOTES_MAX, describe, destination, existing_directory, open},
     checksum,
     compression::Sink,
     container,
@@ -124,7 +124,7 @@ impl Backup<'_> {
         let notes_max = if self.job.plan.access == Access::Full { NOTES_MAX } else { USER_NOTES_MAX };
         if request.notes.len() > notes_max {
             let reason = format!("too long: the limit is {notes_max} bytes");
-            return Err(RegistryError::InvalidField { field: "notes", reason }.into());
+            return Err(Error::invalid("notes", reason));
         }
         let compression = compression(request.compression());
         let named = || Name { kind, vmid, begun: wall_clock(&jiff::ZonedDateTime::now()), compression };
@@ -287,16 +287,11 @@ impl Backup<'_> {
 
 /// The directory for the temporary data of a streamed backup.
 async fn scratch_directory(guests: &Guests, tmpdir: Option<&str>) -> Result<PathBuf, Error> {
-    let Some(directory) = tmpdir.map(PathBuf::from) else {
-        let directory = guests.root.as_path().join("var/lib/vz");
-        return fs::create_dir_all(&directory).map_err(Error::file(&directory)).map(|()| directory);
-    };
-    let reason =
-        format!("'{}' is not a directory on this node; expected an absolute path", directory.display());
-    let place = guests.storages.place(&directory).await;
-    let found =
-        place.io(move || Ok((directory.is_absolute() && directory.is_dir()).then_some(directory))).await?;
-    found.ok_or(RegistryError::InvalidField { field: "tmpdir", reason }.into())
+    if let Some(path) = tmpdir {
+        return existing_directory(guests, "tmpdir", path).await;
+    }
+    let directory = guests.root.as_path().join("var/lib/vz");
+    fs::create_dir_all(&directory).map_err(Error::file(&directory)).map(|()| directory)
 }
 
 async fn write_beside(place: &Place, archive: &Path, extension: &str, text: String) -> Result<(), Error> {

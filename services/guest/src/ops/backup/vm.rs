@@ -55,7 +55,7 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
     let keys: Vec<&String> =
         disks.iter().map(|disk| &disk.key).chain(host_disks.iter().map(|disk| &disk.key)).collect();
     let is_reported = |one: &Reference| keys.contains(&&one.key) || references::is_unused_key(&one.key);
-    log_all_but(&task.progress, config, is_reported, "the archive");
+    log_omitted(&task.progress, config, is_reported, "the archive");
     let mut header = Header { id: rand::random(), time: now(), ..Header::default() };
     let mut text = config::to_archive(config, &disks);
     for (index, disk) in disks.iter().enumerate() {
@@ -110,7 +110,7 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         }
     };
     let input = Input { vmid, vm: vm.clone(), disks: &disks, host_disks: &host_disks };
-    let read = read(guests, task, input, output, captured, work).await;
+    let read = read_disks(guests, task, input, output, captured, work).await;
     match vm.filter(|vm| read.is_err() && vm.run_state().paused_by_daemon) {
         // Resumes it.
         Some(vm) => read.and(fleecing::teardown(&vm).await.map_err(Error::from)),
@@ -118,12 +118,8 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
     }
 }
 
-/// Names each volume of the current configuration that is not among the copied disks.
-pub(crate) fn log_omitted(progress: &ProgressSink, config: &VmConfig, disks: &[Disk], copy: &str) {
-    log_all_but(progress, config, |one| disks.iter().any(|disk| disk.key == one.key), copy);
-}
-
-fn log_all_but(
+/// Names each volume that a copy of the guest lacks. `is_exempt` selects those of the current configuration that it has.
+pub(crate) fn log_omitted(
     progress: &ProgressSink,
     config: &VmConfig,
     is_exempt: impl Fn(&Reference) -> bool,
@@ -165,29 +161,16 @@ pub(crate) struct Output<'a> {
     pub(crate) storages: BTreeSet<String>,
 }
 
-/// Runs `work` on a blocking thread with a point-in-time view of these disks.
-pub(crate) async fn read_disks(
-    guests: &Guests,
-    task: &Task,
-    vmid: Vmid,
-    vm: Option<Arc<Vm>>,
-    disks: &[Disk],
-    output: Output<'_>,
-    work: impl FnOnce(Vec<(String, Source)>) -> Result<(), CopyError> + Send + 'static,
-) -> Result<(), Error> {
-    read(guests, task, Input { vmid, vm, disks, host_disks: &[] }, output, std::future::ready(()), work).await
-}
-
 /// The disks to read, and the VM if it runs.
-struct Input<'a> {
-    vmid: Vmid,
-    vm: Option<Arc<Vm>>,
-    disks: &'a [Disk],
-    host_disks: &'a [HostDisk],
+pub(crate) struct Input<'a> {
+    pub(crate) vmid: Vmid,
+    pub(crate) vm: Option<Arc<Vm>>,
+    pub(crate) disks: &'a [Disk],
+    pub(crate) host_disks: &'a [HostDisk],
 }
 
-/// Like [`read_disks`]; `captured` runs once the view exists.
-async fn read(
+/// Runs `work` on a blocking thread with a point-in-time view of the disks. `captured` runs once that view exists.
+pub(crate) async fn read_disks(
     guests: &Guests,
     task: &Task,
     Input { vmid, vm, disks, host_disks }: Input<'_>,

@@ -116,7 +116,7 @@ pub(super) fn may_link(request: &CloneGuestRequest, obstacle: Option<String>) ->
     match obstacle {
         Some(reason) if request.mode() == CloneMode::Linked => {
             let reason = format!("cannot create a linked clone: {reason}, or create a full clone");
-            Err(RegistryError::InvalidField { field: "mode", reason }.into())
+            Err(Error::invalid("mode", reason))
         }
         obstacle => Ok(obstacle.is_none()),
     }

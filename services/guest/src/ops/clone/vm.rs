@@ -18,7 +18,7 @@ use quorate_formats::{
     syntax::property,
 };
 use quorate_proto::guest::v1::CloneGuestRequest;
-use quorate_storage::{Image, Source as ImageSource};
+use quorate_storage::Image;
 use quorate_types::{GuestKind, Vmid};
 
 use super::sequence::{Cloner, check_before_conversion, may_link};
@@ -29,14 +29,13 @@ use crate::{
     guests::{Guests, Task},
     ops::{
         backup::{
-            vm::{Output, disk_bytes, log_omitted, read_disks},
+            vm::{Input, Output, disk_bytes, log_omitted, read_disks},
             vma_writer::{Source, Throttle, read_disk},
         },
         cloud_init::restore_cloud_init_drive,
         configure::vm::mac_prefix,
         disk::{
-            self,
-            copy::{format_of_copy, requested_format},
+            copy::{copy_volume, format_of_copy, requested_format},
             needs_base_images, templates,
         },
         restore::{
@@ -120,7 +119,7 @@ impl Cloner<'_> {
         let original = self.original;
         let disks =
             guests.storages.disks(original, |one| !one.is_cloudinit(), "detach it before cloning").await?;
-        log_omitted(progress, original, &disks, "the clone");
+        log_omitted(progress, original, |one| disks.iter().any(|disk| disk.key == one.key), "the clone");
         let archived = ArchivedConfig::parse_own(&config::to_archive(original, &disks))
             .map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
         archived.remarks.iter().for_each(|remark| progress.log(remark));
@@ -190,7 +189,8 @@ impl Cloner<'_> {
         std::fs::create_dir_all(&scratch).map_err(Error::file(&scratch))?;
         let storages = volumes.values().map(|(volume, _)| volume.storage().to_owned()).collect();
         let output = Output { directory: &scratch, storages };
-        read_disks(self.guests, task, vmid, self.guests.vm(vmid), disks, output, work).await
+        let input = Input { vmid, vm: self.guests.vm(vmid), disks, host_disks: &[] };
+        read_disks(self.guests, task, input, output, async {}, work).await
     }
 
     /// Opens a disk as of the requested snapshot, or else as it is.
@@ -212,15 +212,8 @@ impl Cloner<'_> {
     async fn copy_each(&self, task: &Task, disks: &[Disk], volumes: &Volumes) -> Result<(), Error> {
         for disk in disks {
             let Some((volume, _)) = volumes.get(&disk.key).filter(|_| !self.links(disk)) else { continue };
-            let source = ImageSource::of_volume(self.open_source(disk).await?);
-            let copy = disk::copy::fill(self.guests, task, source, volume, self.request.bytes_per_second);
-            let copied = self
-                .guests
-                .storages
-                .watch_storages([disk.volume.storage().to_owned()].into(), copy)
-                .await
-                .map_err(Error::from)
-                .flatten();
+            let source = (&disk.volume, self.open_source(disk).await?);
+            let copied = copy_volume(self.guests, task, source, volume, self.request.bytes_per_second).await;
             copied.map_err(Error::about_key(&disk.key))?;
         }
         Ok(())

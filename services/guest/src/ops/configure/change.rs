@@ -37,11 +37,6 @@ use crate::{
 
 pub(crate) use guestd_volumes::digest;
 
-/// GiB in thousandths.
-pub(crate) const THOUSANDTH_GIB: u64 = (1 << 30) / 1000;
-/// Sizes of new disks are multiples of this.
-pub(crate) const SIZE_ALIGNMENT: u64 = 1 << 20;
-
 /// What a change did.
 #[derive(Debug, Default)]
 pub(crate) struct ConfigUpdate {
@@ -53,12 +48,9 @@ pub(crate) struct ConfigUpdate {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Refuses keys and values that cannot be.
+/// Validates the keys and values of a VM.
 pub(crate) fn check(entries: &[ConfigEntry]) -> Result<(), Error> {
-    for ConfigEntry { key, value } in entries {
-        keys::check(key, value)?;
-    }
-    Ok(())
+    Ok(entries.iter().try_for_each(|entry| keys::check(&entry.key, &entry.value))?)
 }
 
 /// Validates the keys and values of a change.

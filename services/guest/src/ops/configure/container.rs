@@ -15,15 +15,12 @@ use quorate_formats::guest::{
 };
 use quorate_types::{GuestKind, Vmid};
 
-use super::{
-    change::{SIZE_ALIGNMENT, THOUSANDTH_GIB},
-    vm::mac_prefix,
-};
+use super::vm::{mac_address, mac_prefix};
 use crate::{error::Error, guests::Guests, ops::power::hookscript};
 
-/// The size in bytes of a volume of so many thousandths of a GiB.
+/// The size in bytes of a volume of so many thousandths of a GiB, rounded up to whole MiB.
 pub(crate) fn bytes_of(size: u64) -> u64 {
-    (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT)
+    (size * ((1 << 30) / 1000)).next_multiple_of(1 << 20)
 }
 
 /// Allocates an empty volume for a line, which is returned with that volume. It is a subvolume if the storage has those, unless
@@ -91,10 +88,7 @@ pub(crate) async fn resolve_plain_value(guests: &Guests, key: &str, value: &str)
     }
     let Some(number) = network::number_of(key) else { return Ok(value.trim().to_owned()) };
     let nic = Interface::parse(number, value).map_err(|reason| KeyError::new(key, reason))?;
-    let address = match nic.address() {
-        Some(address) => address.to_owned(),
-        None => network::address_with_prefix(mac_prefix(guests).await?.as_deref(), rand::random()),
-    };
+    let address = mac_address(guests, nic.address()).await?;
     Ok(nic.with_address(&address).to_string())
 }
 

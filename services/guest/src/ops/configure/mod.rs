@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use self::change::{ConfigUpdate, change_config};
 use crate::{
     admit::Caller,
-    error::{Error, RegistryError},
+    error::Error,
     guests::Guests,
     ops::disk::{
         import::{begin_imports, import_entries},
@@ -48,11 +48,7 @@ pub(crate) async fn set_config(
     if delete_volumes {
         if !entries.is_empty() || !revert.is_empty() {
             let reason = "expected none with delete_volumes".to_owned();
-            return Err(RegistryError::InvalidField {
-                field: if entries.is_empty() { "revert" } else { "entries" },
-                reason,
-            }
-            .into());
+            return Err(Error::invalid(if entries.is_empty() { "revert" } else { "entries" }, reason));
         }
         let (digest, volumes) = unlink::delete_unused(guests, vmid, &delete, &digest, caller).await?;
         return Ok(api::SetConfigResponse { digest, deleted_volumes: names(volumes), ..Default::default() });

@@ -24,7 +24,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::ConfigEntry;
 use quorate_types::{GuestKind, Vmid};
 
-use super::change::{SIZE_ALIGNMENT, THOUSANDTH_GIB};
+use super::container::bytes_of;
 use crate::{
     error::Error,
     guests::Guests,
@@ -71,6 +71,14 @@ pub(crate) async fn mac_prefix(guests: &Guests) -> Result<Option<String>, Error>
     Ok(file.and_then(|file| DatacenterConfig::parse(&file.text()).get("mac_prefix").map(str::to_owned)))
 }
 
+/// The MAC address that a NIC was given, or else a random one.
+pub(super) async fn mac_address(guests: &Guests, given: Option<&str>) -> Result<String, Error> {
+    if let Some(address) = given {
+        return Ok(address.to_owned());
+    }
+    Ok(network::address_with_prefix(mac_prefix(guests).await?.as_deref(), rand::random()))
+}
+
 /// Completes a value. New volumes belong to `operation`.
 pub(crate) async fn resolve_value(
     guests: &Guests,
@@ -81,11 +89,7 @@ pub(crate) async fn resolve_value(
 ) -> Result<String, Error> {
     if let Some(number) = network::number_of(key) {
         let nic = Nic::parse(number, value).map_err(|source| ReadError::Nic { number, source })?;
-        let address = match &nic.mac {
-            Some(address) => address.clone(),
-            None => network::address_with_prefix(mac_prefix(guests).await?.as_deref(), rand::random()),
-        };
-        return Ok(nic.with_address(&address));
+        return Ok(nic.with_address(&mac_address(guests, nic.mac.as_deref()).await?));
     }
     if let Some((slot, storage)) = Slot::of(key).zip(cloud_init::requested_storage(value)) {
         return resolve_cloud_init_drive(guests, vmid, slot, value, storage, operation).await;
@@ -117,8 +121,7 @@ async fn resolve_drive(
         }
         return Ok(drive.to_string());
     };
-    let bytes = (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT);
-    let (volume, bytes) = allocate_disk(guests, storage, bytes, &drive.options, operation).await?;
+    let (volume, bytes) = allocate_disk(guests, storage, bytes_of(*size), &drive.options, operation).await?;
     Ok(drive.with_volume(volume, Some(&print_size(bytes))).to_string())
 }
 

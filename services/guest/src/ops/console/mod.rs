@@ -71,7 +71,7 @@ pub(crate) async fn find_console(
     let port = match console {
         Console::Unspecified => {
             let reason = "expected the display, a serial port or the container's console".to_owned();
-            return Err(RegistryError::InvalidField { field: "console", reason }.into());
+            return Err(Error::invalid("console", reason));
         }
         Console::Container => return find_terminal(guests, vmid, access).await,
         Console::Display => None,

@@ -167,7 +167,7 @@ fn credentials(given: &api::ContainerCredentials) -> Result<Credentials, Error> 
         password.chars().count() < PASSWORD_MIN || password.contains(char::is_control)
     }) {
         let reason = format!("expected at least {PASSWORD_MIN} characters, and no control characters");
-        return Err(RegistryError::InvalidField { field: "password", reason }.into());
+        return Err(Error::invalid("password", reason));
     }
     let public_keys = setup::check_public_keys(&given.ssh_public_keys)
         .map_err(|reason| RegistryError::InvalidField { field: "ssh_public_keys", reason })?;

@@ -85,11 +85,7 @@ fn add_initial_values(request: &mut api::CreateRequest, cpu_flags: &[String]) {
 fn take_setup(request: &mut api::CreateRequest, kind: GuestKind) -> Result<Option<api::GuestSetup>, Error> {
     let Some(mut steps) = request.setup.take() else { return Ok(None) };
     if request.start {
-        return Err(RegistryError::InvalidField {
-            field: "start",
-            reason: "with a setup, use setup.start".to_owned(),
-        }
-        .into());
+        return Err(Error::invalid("start", "with a setup, use setup.start"));
     }
     let has = |entries: &[api::ConfigEntry], key: &str| entries.iter().any(|entry| entry.key == key);
     setup::check(&steps, |key| {

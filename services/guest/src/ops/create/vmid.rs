@@ -129,7 +129,7 @@ pub(crate) async fn with_vmid<T, F: Future<Output = Result<T, Error>>>(
     let reason = format!(
         "found no free VMID from {lower} up to {upper}; specify one, or widen 'next-id' in datacenter.cfg"
     );
-    Err(RegistryError::InvalidField { field: "vmid", reason }.into())
+    Err(Error::invalid("vmid", reason))
 }
 
 #[cfg(test)]

@@ -3,21 +3,17 @@
 use std::{ops::ControlFlow, sync::atomic::Ordering};
 
 use quorate_formats::guest::{VolumeId, references::Disk, state_disk::TPM, volume::Format};
-use quorate_storage::Source;
+use quorate_storage::{Image, Source};
 
 use crate::{
-    error::{Error, RegistryError},
+    error::Error,
     guests::{Guests, Task},
 };
 
 /// Parses the `format` field of a request.
 pub(crate) fn requested_format(text: &str) -> Result<Option<Format>, Error> {
     let invalid = |_| {
-        RegistryError::InvalidField {
-            field: "format",
-            reason: format!("invalid format '{}': expected raw or qcow2", text.escape_debug()),
-        }
-        .into()
+        Error::invalid("format", format!("invalid format '{}': expected raw or qcow2", text.escape_debug()))
     };
     Some(text).filter(|text| !text.is_empty()).map(str::parse::<Format>).transpose().map_err(invalid)
 }
@@ -27,19 +23,16 @@ pub(crate) fn format_of_copy(disk: &Disk, wanted: Option<Format>) -> Format {
     wanted.filter(|_| disk.key != TPM).unwrap_or(disk.volume.format())
 }
 
-/// Copies a volume that no guest writes to into a newly allocated one.
+/// Copies the image of a volume that no guest writes to into a newly allocated one.
 pub(crate) async fn copy_volume(
     guests: &Guests,
     task: &Task,
-    from: &VolumeId,
+    (from, image): (&VolumeId, Image),
     to: &VolumeId,
     bytes_per_second: u64,
 ) -> Result<(), Error> {
-    let source = Source::of_volume(guests.volumes.check_volume(from).await?);
-    guests
-        .storages
-        .watch_storages([from.storage().to_owned()].into(), fill(guests, task, source, to, bytes_per_second))
-        .await?
+    let copy = fill(guests, task, Source::of_volume(image), to, bytes_per_second);
+    guests.storages.watch_storages([from.storage().to_owned()].into(), copy).await?
 }
 
 /// Copies an image into a newly allocated volume, with the task's progress and cancellation.

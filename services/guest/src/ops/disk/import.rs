@@ -97,7 +97,7 @@ pub(crate) async fn import_disk(
     let is_free = Slot::of(key).is_some() && config.get(key).is_none() && config.pending().get(key).is_none();
     if !key.is_empty() && !is_free {
         let reason = format!("'{}' is not a free disk key, such as scsi1", key.escape_debug());
-        return Err(RegistryError::InvalidField { field: "target_disk", reason }.into());
+        return Err(Error::invalid("target_disk", reason));
     }
     let imported = async {
         let (volume, bytes) = import_image(guests, task, &request.source, &request.storage, format).await?;

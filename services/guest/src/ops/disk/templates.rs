@@ -44,7 +44,7 @@ pub(crate) async fn convert(guest: &mut Admitted<'_>) -> Result<(), Error> {
     let (guests, vmid) = (guest.guests(), guest.vmid());
     if let Some((name, _)) = guest.config.snapshots().next() {
         let reason = format!("VM {vmid} has snapshots, such as '{name}'; delete them, or clone the VM first");
-        return Err(RegistryError::InvalidField { field: "vmid", reason }.into());
+        return Err(Error::invalid("vmid", reason));
     }
     // A template never starts, so they would wait forever.
     configure::change::apply_pending(&mut guest.config);

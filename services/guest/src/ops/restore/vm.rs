@@ -66,14 +66,7 @@ pub(super) async fn open(
     let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
     let opened = place.io(move || Ok(VmaReader::new(input.into_inner()).map(Held::new)));
     let reader = opened.await?.map_err(|source| Error::Archive { path: path.to_owned(), source })?;
-    let archived = read_config(&reader.header, vmid, trust).map_err(|why| match why {
-        Some(error) => error,
-        None => RegistryError::InvalidField {
-            field: "archive",
-            reason: "the archive contains no VM configuration".to_owned(),
-        }
-        .into(),
-    })?;
+    let archived = read_config(&reader.header, vmid, trust)?;
     if access != Access::Full {
         let config = preview(vmid, &archived)?;
         access.check_clone(vmid, &config)?;
@@ -147,11 +140,11 @@ fn preview(vmid: Vmid, archived: &ArchivedConfig) -> Result<VmConfig, Error> {
     Ok(config)
 }
 
-/// Parses the configuration in an archive; `Err(None)` if it has none.
-fn read_config(header: &Header, vmid: Vmid, trust: &Trust) -> Result<ArchivedConfig, Option<Error>> {
-    let bytes = header.file(config::FILE).ok_or(None)?;
-    let mut archived = ArchivedConfig::parse_trusting(bytes, trust)
-        .map_err(|source| Some(RegistryError::ConfigSyntax { vmid: vmid.get(), source }.into()))?;
+/// Parses the configuration in an archive.
+fn read_config(header: &Header, vmid: Vmid, trust: &Trust) -> Result<ArchivedConfig, Error> {
+    let missing = || Error::invalid("archive", "the archive contains no VM configuration");
+    let mut archived = ArchivedConfig::parse_trusting(header.file(config::FILE).ok_or_else(missing)?, trust)
+        .map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
     archived.retain_disks(|disk| header.devices.iter().any(|device| device.name == disk.device));
     Ok(archived)
 }

@@ -29,7 +29,7 @@ use self::sections::find_snapshot;
 use crate::{
     admit::{Admitted, Caller, Intent, admit},
     checks::access::Access,
-    error::{Error, RegistryError},
+    error::Error,
     guests::Guests,
     ops::{
         backup::stop_mode::record_restart,
@@ -64,8 +64,7 @@ pub(crate) async fn create(
 ) -> Result<api::CreateSnapshotResponse, Error> {
     let kind = kind_of(request.r#type());
     if kind == GuestKind::Container && request.with_memory {
-        let reason = "the memory of a container cannot be saved".to_owned();
-        return Err(RegistryError::InvalidField { field: "with_memory", reason }.into());
+        return Err(Error::invalid("with_memory", "the memory of a container cannot be saved"));
     }
     guestd_volumes::check_snapshot_name(&request.name)?;
     text_limits::check("description", &request.description, None)?;

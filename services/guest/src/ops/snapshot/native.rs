@@ -21,7 +21,7 @@ use quorate_types::Vmid;
 use super::vm::memory;
 use crate::{
     admit::Admitted,
-    error::{Error, RegistryError, VolumeError},
+    error::{Error, VolumeError},
     guests::Guests,
 };
 
@@ -29,9 +29,7 @@ use crate::{
 pub(crate) fn check_complete(name: &str, snapshot: &VmConfig) -> Result<(), Error> {
     let reason =
         format!("snapshot '{name}' is incomplete, as its creation or deletion was interrupted; delete it");
-    snapshot
-        .get(SNAPSHOT_STATE)
-        .map_or(Ok(()), |_| Err(RegistryError::InvalidField { field: "name", reason }.into()))
+    snapshot.get(SNAPSHOT_STATE).map_or(Ok(()), |_| Err(Error::invalid("name", reason)))
 }
 
 /// Like [`guestd_volumes::Storages::has_native_snapshot`], but fails if the storage does not allow a rollback to it.

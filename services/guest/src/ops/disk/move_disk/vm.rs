@@ -105,7 +105,10 @@ pub(super) async fn copy(
             live_copy::copy(guests, task, vm, key, request.bytes_per_second).await?;
             guests.volumes.check_copy(&volume).await?;
         }
-        None => copy_volume(guests, task, &disk.volume, &volume, request.bytes_per_second).await?,
+        None => {
+            let source = (&disk.volume, guests.volumes.check_volume(&disk.volume).await?);
+            copy_volume(guests, task, source, &volume, request.bytes_per_second).await?;
+        }
     }
     let line = line_with(config, disk, &volume, bytes)?;
     Ok(Copied { volume, line, mirror: vm.map(|vm| (vm, bytes)) })

@@ -74,7 +74,7 @@ pub(crate) async fn resize(guests: &Guests, vmid: Vmid, request: &ResizeDiskRequ
 }
 
 fn invalid_disk(reason: String) -> Error {
-    RegistryError::InvalidField { field: "disk", reason }.into()
+    Error::invalid("disk", reason)
 }
 
 /// Replaces the line of a disk that has grown. A pending change stays, and gets the size if it has the same volume.

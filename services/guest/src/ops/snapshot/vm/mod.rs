@@ -129,7 +129,7 @@ pub(super) async fn take(
         if let Some(key) = guest_core::shared_directory::first_key(&guest.config) {
             let reason =
                 format!("a rollback would not revert the files of {key}; take the snapshot without memory");
-            return Err(RegistryError::InvalidField { field: "with_memory", reason }.into());
+            return Err(Error::invalid("with_memory", reason));
         }
         let state = match (live.first(), native.first()) {
             (Some(first), _) => first.volume.clone(),
