@@ -73,7 +73,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     boot::{host_shutdown, onboot},
-    grpc::{hold, long_methods::LongMethods, storage_status},
+    grpc::{long_methods::LongMethods, storage_status},
     guests::Guests,
     ops::supervisor::{
         self,
@@ -125,39 +125,29 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let health = server.health();
     let monitor = usage::monitor(&guests);
     let (recorder, methods) = (&guests.recorder, Arc::new(LongMethods(guests.clone())));
-    let guest = grpc::guest::Service { guests: guests.clone(), shutdown: ended.clone() };
-    let archive = grpc::archive::Service(guests.clone());
-    let backup = grpc::backup::Service { guests: guests.clone() };
-    let container = grpc::container::Service { guests: guests.clone(), shutdown: ended.clone() };
-    let migration = grpc::migration::Service { guests: guests.clone() };
-    let storage = grpc::storage::Service { guests: guests.clone() };
-    let storage_config = grpc::storage_config::Service { guests: guests.clone() };
-    let catalog = grpc::catalog::Service { contents: guests.contents.clone() };
-    let content = grpc::content::Service { guests: guests.clone() };
-    let jobs = grpc::jobs::Service { guests: guests.clone() };
+    let service = grpc::Service { guests: guests.clone(), shutdown: ended.clone() };
     let replication = guestd_replication::Service(guests.replication.clone());
-    let console = grpc::console::Service { guests: guests.clone(), shutdown: ended.clone() };
     let system = quorate_system::System::new(&daemon.root, daemon.node.name.as_str());
     let checks = findings::Checks::new(guests.clone(), system.clone());
     let server = server
         .findings(move || checks.clone().run())
-        .service(recorder.wrap(methods.clone(), GuestServiceServer::new(guest)))
-        .service(recorder.wrap(methods.clone(), BackupServiceServer::new(backup)))
-        .service(recorder.wrap(methods.clone(), ContainerServiceServer::new(container)))
-        .service(recorder.wrap(methods.clone(), MigrationSupportServiceServer::new(migration)))
-        .service(recorder.wrap(methods.clone(), StorageServiceServer::new(storage)))
-        .service(recorder.wrap(methods.clone(), StorageConfigServiceServer::new(storage_config)))
-        .service(recorder.wrap(methods.clone(), ContentServiceServer::new(content)))
-        .service(recorder.wrap(methods.clone(), BackupJobServiceServer::new(jobs)))
+        .service(recorder.wrap(methods.clone(), GuestServiceServer::new(service.clone())))
+        .service(recorder.wrap(methods.clone(), BackupServiceServer::new(service.clone())))
+        .service(recorder.wrap(methods.clone(), ContainerServiceServer::new(service.clone())))
+        .service(recorder.wrap(methods.clone(), MigrationSupportServiceServer::new(service.clone())))
+        .service(recorder.wrap(methods.clone(), StorageServiceServer::new(service.clone())))
+        .service(recorder.wrap(methods.clone(), StorageConfigServiceServer::new(service.clone())))
+        .service(recorder.wrap(methods.clone(), ContentServiceServer::new(service.clone())))
+        .service(recorder.wrap(methods.clone(), BackupJobServiceServer::new(service.clone())))
         .service(recorder.wrap(methods.clone(), ReplicationJobServiceServer::new(replication.clone())))
-        .service(recorder.wrap(methods.clone(), ConsoleServiceServer::new(console)))
-        .service(recorder.wrap(methods.clone(), CatalogServiceServer::new(catalog)))
-        .service(recorder.wrap(methods.clone(), ArchiveServiceServer::new(archive)))
+        .service(recorder.wrap(methods.clone(), ConsoleServiceServer::new(service.clone())))
+        .service(recorder.wrap(methods.clone(), CatalogServiceServer::new(service.clone())))
+        .service(recorder.wrap(methods.clone(), ArchiveServiceServer::new(service.clone())))
         .service(SyncReplicaServiceServer::new(replication.clone()))
         .service(ReplicaMigrationServiceServer::new(replication.clone()))
         .service(ScheduledReplicaServiceServer::new(replication))
         .service(SystemServiceServer::new(system))
-        .service(HoldServiceServer::new(hold::Service(guests.clone())))
+        .service(HoldServiceServer::new(service))
         .service(UsageServiceServer::new(guestd_usage::Service::new(monitor.clone(), ended.clone())))
         .bind(&daemon.socket())?;
     // No task of guestd is resumable.

@@ -209,11 +209,6 @@ impl Error {
         move |error| HostError::setting(vmid)(error).into()
     }
 
-    /// For `map_err`: why a key of a container cannot take effect.
-    pub fn container(vmid: Vmid, key: &str) -> impl Fn(String) -> Self {
-        move |reason| ContainerError::container(vmid, key)(reason).into()
-    }
-
     /// For `map_err`: a QMP error of this VM.
     pub fn qmp(vmid: Vmid) -> impl Fn(QmpError) -> Self {
         move |source| VmError::qmp(vmid)(source).into()

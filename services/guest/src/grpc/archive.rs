@@ -1,24 +1,24 @@
 //! ArchiveService. The methods that stream an archive record their tasks themselves: the layer of `quorate_task` would neither
 //! name the guest of an upload, nor report a reader that has stalled.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures_util::stream::{PollNext, select_with_strategy};
 use guestd_registry::{rpc::CHANNEL_CAPACITY, task::ProgressSink};
 use quorate_formats::jobs::NOTIFICATION_KEYS;
 use quorate_proto::guest::v1::{self as api, TaskEvent, archive_service_server::ArchiveService};
 use quorate_task::Spec;
-use quorate_types::{GuestKind, Vmid};
+use quorate_types::GuestKind;
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
-use super::ResponseStream;
+use super::{ResponseStream, Service, vmid};
 use crate::{
     checks::access::Access,
     error::{Error, RegistryError},
-    guests::{Guests, Task},
+    guests::Task,
     jobs::single,
     ops::{
         backup::{
@@ -37,9 +37,6 @@ const READER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Longer, since no running guest waits, and the zeros of a large disk compress to nothing.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Serves archives.
-pub(crate) struct Service(pub(crate) Arc<Guests>);
-
 fn timeout_or(milliseconds: u64, default: Duration) -> Duration {
     if milliseconds == 0 { default } else { Duration::from_millis(milliseconds) }
 }
@@ -52,7 +49,7 @@ impl Service {
         event: fn(TaskEvent) -> T,
         work: impl FnOnce(ProgressSink, mpsc::Sender<Result<T, Status>>) -> F + Send + 'static,
     ) -> Response<ResponseStream<T>> {
-        let recorded = self.0.recorder.begin(spec, &quorate_task::user()).await;
+        let recorded = self.guests.recorder.begin(spec, &quorate_task::user()).await;
         let ((events, lossy), (responses, reliable)) =
             (mpsc::channel(CHANNEL_CAPACITY), mpsc::channel(DATA_CAPACITY));
         // Events go first, so that none follows the end.
@@ -86,9 +83,9 @@ impl ArchiveService for Service {
         &self,
         request: Request<api::DumpGuestRequest>,
     ) -> Result<Response<Self::DumpGuestStream>, Status> {
-        let (guests, access, mut request) = (self.0.clone(), Access::of(&request), request.into_inner());
+        let (guests, access, mut request) = (self.guests.clone(), Access::of(&request), request.into_inner());
         access.require_root("settings", "a login cannot use all options of vzdump")?;
-        let vmid = Vmid::try_from(request.vmid).map_err(Error::from)?;
+        let vmid = vmid(request.vmid)?;
         let mut settings = check_settings("settings", std::mem::take(&mut request.settings), access)?;
         let plan = Plan::new(&guests, settings.clone(), access).await?;
         settings.retain(|(key, _)| NOTIFICATION_KEYS.contains(&key.as_str()));
@@ -110,7 +107,7 @@ impl ArchiveService for Service {
         request: Request<Streaming<api::RestoreStreamRequest>>,
     ) -> Result<Response<Self::RestoreStreamStream>, Status> {
         Access::of(&request).require_root("archive", "a login can restore only from a storage")?;
-        let (guests, mut messages) = (self.0.clone(), request.into_inner());
+        let (guests, mut messages) = (self.guests.clone(), request.into_inner());
         let first = messages.message().await?.unwrap_or_default();
         let (kind, idle_timeout) =
             (kind_of(first.r#type()), timeout_or(first.idle_timeout_ms, WRITER_TIMEOUT));
@@ -118,7 +115,7 @@ impl ArchiveService for Service {
             let reason = "expected in the first message, without 'archive'".to_owned();
             RegistryError::InvalidField { field: "options", reason }
         })?;
-        let vmid = Vmid::try_from(options.vmid).map_err(Error::from)?;
+        let vmid = vmid(options.vmid)?;
         let rest = messages.map(|message| message.map(|message| message.data));
         let inlet = Inlet { chunks: Box::pin(tokio_stream::once(Ok(first.data)).chain(rest)), idle_timeout };
         let event = |event| api::RestoreStreamResponse { event: Some(event), vmid: 0 };
@@ -136,7 +133,7 @@ impl ArchiveService for Service {
         request: Request<api::GetArchiveConfigRequest>,
     ) -> Result<Response<api::GetArchiveConfigResponse>, Status> {
         let text =
-            restore::inspect::config(&self.0, &request.get_ref().archive, Access::of(&request)).await?;
+            restore::inspect::config(&self.guests, &request.get_ref().archive, Access::of(&request)).await?;
         Ok(Response::new(api::GetArchiveConfigResponse { text }))
     }
 
@@ -145,7 +142,7 @@ impl ArchiveService for Service {
         request: Request<api::PlanPruneRequest>,
     ) -> Result<Response<api::PlanPruneResponse>, Status> {
         let (access, options) = (Access::of(&request), request.into_inner().options.unwrap_or_default());
-        let archives = manual::prune(&self.0, options, access, true).await?;
+        let archives = manual::prune(&self.guests, options, access, true).await?;
         Ok(Response::new(api::PlanPruneResponse { archives }))
     }
 
@@ -154,7 +151,7 @@ impl ArchiveService for Service {
         request: Request<api::PruneArchivesRequest>,
     ) -> Result<Response<api::PruneArchivesResponse>, Status> {
         let (access, options) = (Access::of(&request), request.into_inner().options.unwrap_or_default());
-        let archives = manual::prune(&self.0, options, access, false).await?;
+        let archives = manual::prune(&self.guests, options, access, false).await?;
         Ok(Response::new(api::PruneArchivesResponse { archives }))
     }
 }

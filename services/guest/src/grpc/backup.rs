@@ -1,17 +1,15 @@
 //! BackupService: each call is a task, which goes on if its caller goes away.
 
-use std::sync::Arc;
-
 use guestd_registry::rpc::stream_responses;
 use quorate_proto::guest::v1::{self as api, backup_service_server::BackupService};
-use quorate_types::{GuestKind, Vmid};
+use quorate_types::GuestKind;
 use tonic::{Request, Response, Status};
 
-use super::{ResponseStream, stream_task};
+use super::{ResponseStream, Service, optional_vmid, stream_task, vmid};
 use crate::{
     checks::{access::Access, earlier_guests::administers},
     error::Error,
-    guests::{Guests, Task},
+    guests::Task,
     jobs::{one_time::check_notification, single},
     ops::{
         backup::{archives, earlier_guests},
@@ -20,15 +18,6 @@ use crate::{
         restore,
     },
 };
-
-/// Serves archives.
-pub(crate) struct Service {
-    pub(crate) guests: Arc<Guests>,
-}
-
-fn vmid(number: u32) -> Result<Vmid, Status> {
-    Ok(Vmid::try_from(number).map_err(Error::from)?)
-}
 
 #[quorate_service_macro::service]
 impl BackupService for Service {
@@ -44,11 +33,9 @@ impl BackupService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         vmid(request.vmid)?;
         let event = |event| api::BackupResponse { event: Some(event), archive: None };
-        Ok(stream_task(event, move |progress| {
-            Box::pin(async move {
-                let archive = single::run(&guests, &request, access, progress).await?;
-                Ok(api::BackupResponse { event: None, archive: Some(archive) })
-            })
+        Ok(stream_task(event, move |progress| async move {
+            let archive = single::run(&guests, &request, access, progress).await?;
+            Ok(api::BackupResponse { event: None, archive: Some(archive) })
         }))
     }
 
@@ -62,12 +49,10 @@ impl BackupService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         let event = |event| api::RestoreResponse { event: Some(event), vmid: 0 };
-        Ok(stream_task(event, move |progress| {
-            Box::pin(async move {
-                let task = Task::begin(&guests, vmid, progress)?;
-                restore::restore(&guests, &task, GuestKind::Vm, &request, access).await?;
-                Ok(api::RestoreResponse { event: None, vmid: vmid.get() })
-            })
+        Ok(stream_task(event, move |progress| async move {
+            let task = Task::begin(&guests, vmid, progress)?;
+            restore::restore(&guests, &task, GuestKind::Vm, &request, access).await?;
+            Ok(api::RestoreResponse { event: None, vmid: vmid.get() })
         }))
     }
 
@@ -93,12 +78,10 @@ impl BackupService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         let event = |event| api::ImportDiskResponse { event: Some(event), ..Default::default() };
-        Ok(stream_task(event, move |progress| {
-            Box::pin(async move {
-                let task = Task::begin(&guests, vmid, progress)?;
-                let (key, volume) = import_disk(&guests, &task, &request).await?;
-                Ok(api::ImportDiskResponse { event: None, volume_id: volume.to_string(), key })
-            })
+        Ok(stream_task(event, move |progress| async move {
+            let task = Task::begin(&guests, vmid, progress)?;
+            let (key, volume) = import_disk(&guests, &task, &request).await?;
+            Ok(api::ImportDiskResponse { event: None, volume_id: volume.to_string(), key })
         }))
     }
 
@@ -111,12 +94,10 @@ impl BackupService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         let event = |event| api::MoveDiskResponse { event: Some(event), ..Default::default() };
-        Ok(stream_task(event, move |progress| {
-            Box::pin(async move {
-                let task = Task::begin(&guests, vmid, progress)?;
-                let volume = move_disk(&guests, &task, &request).await?;
-                Ok(api::MoveDiskResponse { event: None, volume_id: volume.to_string() })
-            })
+        Ok(stream_task(event, move |progress| async move {
+            let task = Task::begin(&guests, vmid, progress)?;
+            let volume = move_disk(&guests, &task, &request).await?;
+            Ok(api::MoveDiskResponse { event: None, volume_id: volume.to_string() })
         }))
     }
 
@@ -133,7 +114,7 @@ impl BackupService for Service {
         request: Request<api::ListArchivesRequest>,
     ) -> Result<Response<api::ListArchivesResponse>, Status> {
         let (access, request) = (Access::of(&request), request.into_inner());
-        let only = if request.vmid == 0 { None } else { Some(vmid(request.vmid)?) };
+        let only = optional_vmid(request.vmid)?;
         let mut archives = archives::list(&self.guests, &request.storage, only).await?;
         let ids = archives.iter().map(|one| one.volume_id.clone()).collect();
         let earlier = earlier_guests::archives(&self.guests, &request.storage, ids).await?;

@@ -1,25 +1,19 @@
 //! ConsoleService.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use quorate_client::Priority;
 use quorate_daemon::status::invalid_field;
 use quorate_proto::guest::v1::{self as api, console_service_server::ConsoleService};
-use quorate_types::Vmid;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     sync::mpsc,
 };
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::ResponseStream;
+use super::{ResponseStream, Service, vmid};
 use crate::{
     checks::access::Access,
-    error::Error,
-    guests::Guests,
     ops::console::{self, Connection, console_outcome, find_console},
 };
 
@@ -31,12 +25,6 @@ const CHANNEL_CAPACITY: usize = 4;
 type Requests = ResponseStream<api::OpenConsoleRequest>;
 type Responses = mpsc::Sender<Result<api::OpenConsoleResponse, Status>>;
 
-/// Serves consoles.
-pub(crate) struct Service {
-    pub(crate) guests: Arc<Guests>,
-    pub(crate) shutdown: CancellationToken,
-}
-
 impl Service {
     /// Opens the console that the first request names, and relays it in a task of its own.
     pub(crate) async fn open(
@@ -45,7 +33,7 @@ impl Service {
         mut requests: Requests,
     ) -> Result<ResponseStream<api::OpenConsoleResponse>, Status> {
         let first = requests.next().await.ok_or_else(|| invalid_field("vmid", "a VMID is required"))??;
-        let vmid = Vmid::try_from(first.vmid).map_err(Error::from)?;
+        let vmid = vmid(first.vmid)?;
         let connection = find_console(&self.guests, vmid, first.console(), access).await?.open().await?;
         let opened = format!("opened the {} of guest {vmid}", console::name(first.console()));
         let guests = self.guests.clone();
@@ -86,7 +74,7 @@ impl ConsoleService for Service {
         request: Request<api::CheckConsoleRequest>,
     ) -> Result<Response<api::CheckConsoleResponse>, Status> {
         let (access, request) = (Access::of(&request), request.into_inner());
-        let vmid = Vmid::try_from(request.vmid).map_err(Error::from)?;
+        let vmid = vmid(request.vmid)?;
         find_console(&self.guests, vmid, request.console(), access).await?;
         quorate_task::log(format!("the {} is available", console::name(request.console())));
         Ok(Response::new(api::CheckConsoleResponse {}))

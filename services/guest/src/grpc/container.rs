@@ -1,19 +1,15 @@
 //! ContainerService.
 
-use std::sync::Arc;
-
 use quorate_proto::guest::v1::{self as api, container_service_server::ContainerService};
 use quorate_types::{GuestKind, Vmid};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{ResponseStream, stream_task};
+use super::{ResponseStream, Service, stream_task, vmid};
 use crate::{
     checks::access::Access,
-    error::Error,
-    guests::{Guests, Task},
+    guests::Task,
     ops::{
         clone::clone_container,
         console::{self, container::container_interfaces},
@@ -24,12 +20,6 @@ use crate::{
 
 /// Chunks of output that a slow reader may be behind; then the command blocks.
 const CHANNEL_CAPACITY: usize = 16;
-
-/// Serves containers.
-pub(crate) struct Service {
-    pub(crate) guests: Arc<Guests>,
-    pub(crate) shutdown: CancellationToken,
-}
 
 #[quorate_service_macro::service]
 impl ContainerService for Service {
@@ -63,11 +53,9 @@ impl ContainerService for Service {
         let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let event = |event| api::CloneContainerResponse { event: Some(event), vmid: 0 };
-        Ok(stream_task(event, move |progress| {
-            Box::pin(async move {
-                let vmid = clone_container(&guests, &progress, request, access).await?;
-                Ok(api::CloneContainerResponse { event: None, vmid: vmid.get() })
-            })
+        Ok(stream_task(event, move |progress| async move {
+            let vmid = clone_container(&guests, &progress, request, access).await?;
+            Ok(api::CloneContainerResponse { event: None, vmid: vmid.get() })
         }))
     }
 
@@ -80,12 +68,10 @@ impl ContainerService for Service {
         let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), restore::container_request(request.into_inner()));
         let event = |event| api::RestoreContainerResponse { event: Some(event), vmid: 0 };
-        Ok(stream_task(event, move |progress| {
-            Box::pin(async move {
-                let task = Task::begin(&guests, Vmid::try_from(request.vmid)?, progress)?;
-                restore::restore(&guests, &task, GuestKind::Container, &request, access).await?;
-                Ok(api::RestoreContainerResponse { event: None, vmid: request.vmid })
-            })
+        Ok(stream_task(event, move |progress| async move {
+            let task = Task::begin(&guests, Vmid::try_from(request.vmid)?, progress)?;
+            restore::restore(&guests, &task, GuestKind::Container, &request, access).await?;
+            Ok(api::RestoreContainerResponse { event: None, vmid: request.vmid })
         }))
     }
 
@@ -128,7 +114,7 @@ impl ContainerService for Service {
         &self,
         request: Request<api::ListInterfacesRequest>,
     ) -> Result<Response<api::ListInterfacesResponse>, Status> {
-        let vmid = Vmid::try_from(request.get_ref().vmid).map_err(Error::from)?;
+        let vmid = vmid(request.get_ref().vmid)?;
         Ok(Response::new(api::ListInterfacesResponse {
             interfaces: container_interfaces(&self.guests, vmid).await?,
         }))

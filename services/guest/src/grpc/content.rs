@@ -1,31 +1,15 @@
 //! ContentService.
 
-use std::sync::Arc;
-
 use guestd_volumes::content::{download::download, query::query, sort_key, upload::upload};
 use quorate_daemon::page::page;
 use quorate_proto::guest::v1::{self as api, content_service_server::ContentService};
-use quorate_types::Vmid;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use tracing::Instrument as _;
 
-use super::{ResponseStream, run_to_completion};
+use super::{ResponseStream, Service, optional_vmid, run_to_completion, stream_download};
 use crate::{
     checks::{access::Access, earlier_guests::administers},
-    error::Error,
-    guests::Guests,
     ops::{backup::earlier_guests, disk::free},
 };
-
-/// Progress reports that a slow reader may be behind; it misses further ones, but never the end.
-const CHANNEL_CAPACITY: usize = 16;
-
-/// Serves the content of storages.
-pub(crate) struct Service {
-    pub(crate) guests: Arc<Guests>,
-}
 
 #[quorate_service_macro::service]
 impl ContentService for Service {
@@ -35,7 +19,7 @@ impl ContentService for Service {
     ) -> Result<Response<api::ListContentResponse>, Status> {
         let access = Access::of(&request);
         let api::ListContentRequest { storage, content, vmid, page_size, page_token } = request.into_inner();
-        let vmid = (vmid != 0).then(|| Vmid::try_from(vmid)).transpose().map_err(Error::from)?;
+        let vmid = optional_vmid(vmid)?;
         let mut contents = self.guests.contents.list_content(&storage, &content, vmid).await?;
         let ids = contents.iter().map(|one| one.volume_id.clone()).collect();
         let earlier = earlier_guests::archives(&self.guests, &storage, ids).await?;
@@ -78,28 +62,10 @@ impl ContentService for Service {
     ) -> Result<Response<Self::DownloadContentStream>, Status> {
         // The node reaches networks that the caller may not, so the gateway requires Sys.AccessNetwork.
         let (guests, access, request) = (self.guests.clone(), Access::of(&request), request.into_inner());
-        let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
-        let work = async move {
-            let report = |done_bytes, total_bytes| {
-                quorate_task::progress(done_bytes, total_bytes);
-                let _ = responses.try_send(Ok(api::DownloadContentResponse {
-                    done_bytes,
-                    total_bytes,
-                    ..Default::default()
-                }));
-            };
-            let ended = download(
-                &guests.contents,
-                request,
-                &|id| access.check_file(id),
-                &report,
-                quorate_task::cancellation().cancelled_owned(),
-            )
-            .await;
-            let _ = responses.send(ended.map_err(Status::from)).await;
-        };
-        tokio::spawn(quorate_task::inherit(work).in_current_span());
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+        Ok(stream_download(std::convert::identity, |report| async move {
+            let cancelled = quorate_task::cancellation().cancelled_owned();
+            download(&guests.contents, request, &|id| access.check_file(id), &*report, cancelled).await
+        }))
     }
 
     async fn query_url(
@@ -146,7 +112,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        error::{RegistryError, VolumeError},
+        error::{Error, RegistryError, VolumeError},
         testing::{self, FakeStore},
     };
 

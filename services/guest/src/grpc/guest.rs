@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use guestd_qemu::{agent, monitor};
+use guestd_qemu::{agent, monitor, vm::Vm};
 use quorate_daemon::{caller::OWNER_OFFLINE_HEADER, status};
 use quorate_formats::guest::cloud_init::pending;
 use quorate_proto::guest::v1::{self as api, guest_service_server::GuestService, monitor_request::Command};
 use quorate_types::{GuestKind, Reason, Vmid};
 use tokio::sync::{broadcast::error::RecvError, mpsc};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
-use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{ResponseStream, console, run_to_completion, stream_task};
+use super::{ResponseStream, Service, optional_vmid, run_to_completion, stream_task, vmid};
 use crate::{
     admit::{self, Caller, Intent},
     checks::access::Access,
@@ -33,13 +32,13 @@ use crate::{
 /// Answers that a slow reader may be behind.
 const CHANNEL_CAPACITY: usize = 16;
 
-/// Serves guests.
-pub(crate) struct Service {
-    pub(crate) guests: Arc<Guests>,
-    pub(crate) shutdown: CancellationToken,
-}
-
 impl Service {
+    /// The running VM of a request that is admitted without the guest lock.
+    async fn running_vm(&self, vmid: Vmid, intent: Intent, caller: Caller) -> Result<Arc<Vm>, Error> {
+        admit::check(&self.guests, (vmid, GuestKind::Vm), intent, caller).await?;
+        Ok(self.guests.running_vm(vmid)?)
+    }
+
     /// The guest of a request, if it is of the type that the caller means.
     async fn guest(&self, number: u32, wanted: api::GuestType) -> Result<Vmid, Status> {
         let vmid = vmid(number)?;
@@ -78,10 +77,6 @@ impl Service {
 /// Whether the gateway has sent a request here in place of the guest's offline owner.
 fn is_redirected<T>(request: &Request<T>) -> bool {
     request.metadata().contains_key(OWNER_OFFLINE_HEADER)
-}
-
-fn vmid(number: u32) -> Result<Vmid, Status> {
-    Ok(Vmid::try_from(number).map_err(Error::from)?)
 }
 
 #[quorate_service_macro::service]
@@ -321,10 +316,7 @@ impl GuestService for Service {
         &self,
         request: Request<api::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let only = match request.into_inner().vmid {
-            0 => None,
-            number => Some(vmid(number)?),
-        };
+        let only = optional_vmid(request.into_inner().vmid)?;
         let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
         let (guests, shutdown) = (self.guests.clone(), self.shutdown.clone());
         tokio::spawn(async move {
@@ -345,8 +337,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::MonitorResponse>, Status> {
         let request = request.into_inner();
         let vmid = vmid(request.vmid)?;
-        admit::check(&self.guests, (vmid, GuestKind::Vm), Intent::Observe, Caller::USER).await?;
-        let vm = self.guests.running_vm(vmid)?;
+        let vm = self.running_vm(vmid, Intent::Observe, Caller::USER).await?;
         if let Some(command) = &request.command {
             guestd_replication::guard::check_monitor(&self.guests, vmid, command).await?;
         }
@@ -421,8 +412,7 @@ impl GuestService for Service {
             text => serde_json::from_str(text)
                 .map_err(|_| quorate_daemon::status::invalid_field("arguments", "expected a JSON object"))?,
         };
-        admit::check(&self.guests, (vmid, GuestKind::Vm), Intent::Observe, Caller::USER).await?;
-        let vm = self.guests.running_vm(vmid)?;
+        let vm = self.running_vm(vmid, Intent::Observe, Caller::USER).await?;
         let result = agent::call(&vm, &request.command, arguments.into()).await.map_err(Error::from)?;
         Ok(Response::new(api::CallAgentResponse { result: result.to_string() }))
     }
@@ -433,9 +423,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::SendKeyResponse>, Status> {
         let request = request.into_inner();
         let vmid = vmid(request.vmid)?;
-        admit::check(&self.guests, (vmid, GuestKind::Vm), Intent::Control, Caller::user(request.skip_lock))
-            .await?;
-        let vm = self.guests.running_vm(vmid)?;
+        let vm = self.running_vm(vmid, Intent::Control, Caller::user(request.skip_lock)).await?;
         monitor::send_key(&vm, &request.key).await.map_err(Error::from)?;
         Ok(Response::new(api::SendKeyResponse {}))
     }
@@ -459,11 +447,9 @@ impl GuestService for Service {
         let (guests, request, cancelled) =
             (self.guests.clone(), request.into_inner(), quorate_task::cancellation());
         let event = |event| api::StartAllResponse { message: line_of(event) };
-        Ok(stream_task(event, move |progress| {
-            Box::pin(async move {
-                Bulk::new(guests, progress, cancelled).start(&request).await?;
-                Ok(api::StartAllResponse { message: "finished starting guests".to_owned() })
-            })
+        Ok(stream_task(event, move |progress| async move {
+            Bulk::new(guests, progress, cancelled).start(&request).await?;
+            Ok(api::StartAllResponse { message: "finished starting guests".to_owned() })
         }))
     }
 
@@ -476,11 +462,9 @@ impl GuestService for Service {
         let (guests, request, cancelled) =
             (self.guests.clone(), request.into_inner(), quorate_task::cancellation());
         let event = |event| api::StopAllResponse { message: line_of(event) };
-        Ok(stream_task(event, move |progress| {
-            Box::pin(async move {
-                Bulk::new(guests, progress, cancelled).stop(&request).await?;
-                Ok(api::StopAllResponse { message: "finished stopping guests".to_owned() })
-            })
+        Ok(stream_task(event, move |progress| async move {
+            Bulk::new(guests, progress, cancelled).stop(&request).await?;
+            Ok(api::StopAllResponse { message: "finished stopping guests".to_owned() })
         }))
     }
 
@@ -500,8 +484,7 @@ impl GuestService for Service {
                 size: None,
             })
         });
-        let consoles = console::Service { guests: self.guests.clone(), shutdown: self.shutdown.clone() };
-        let responses = consoles.open(access, Box::pin(requests)).await.map_err(|error| {
+        let responses = self.open(access, Box::pin(requests)).await.map_err(|error| {
             if !status::has_reason(&error, Reason::ConsoleMissing) {
                 return error;
             }
@@ -531,15 +514,17 @@ async fn stream_statuses(
     responses: &mpsc::Sender<Result<api::WatchResponse, Status>>,
 ) -> Result<(), Status> {
     let mut changes = guests.changes.subscribe();
+    let send = async |status, initial_done| {
+        responses.send(Ok(api::WatchResponse { status, initial_done })).await.is_ok()
+    };
     loop {
         let wanted = |status: &api::GuestStatus| only.is_none_or(|vmid| vmid.get() == status.vmid);
         for status in guests.statuses().await?.into_iter().filter(wanted) {
-            let response = api::WatchResponse { status: Some(status), initial_done: false };
-            if responses.send(Ok(response)).await.is_err() {
+            if !send(Some(status), false).await {
                 return Ok(());
             }
         }
-        if responses.send(Ok(api::WatchResponse { status: None, initial_done: true })).await.is_err() {
+        if !send(None, true).await {
             return Ok(());
         }
         loop {
@@ -557,18 +542,13 @@ async fn stream_statuses(
             }
             let status = match guests.status(vmid).await {
                 Ok(status) => status,
-                Err(
-                    Error::Registry(RegistryError::GuestUnknown(_))
-                    | Error::Registry(RegistryError::OnOtherNode { .. }),
-                ) => api::GuestStatus { vmid: vmid.get(), node: guests.node.clone(), ..Default::default() },
+                Err(Error::Registry(RegistryError::GuestUnknown(_) | RegistryError::OnOtherNode { .. })) => {
+                    api::GuestStatus { vmid: vmid.get(), node: guests.node.clone(), ..Default::default() }
+                }
                 Err(error) if error.is_retryable() => return Err(error.into()),
                 Err(error) => guests.unreadable(vmid, &error),
             };
-            if responses
-                .send(Ok(api::WatchResponse { status: Some(status), initial_done: false }))
-                .await
-                .is_err()
-            {
+            if !send(Some(status), false).await {
                 return Ok(());
             }
         }

@@ -1,17 +1,10 @@
 //! `HoldService`.
 
-use std::sync::Arc;
-
 use quorate_proto::guest::v1::{self as api, hold_service_server::HoldService};
 use tonic::{Request, Response, Status};
 
-use super::run_to_completion;
-use crate::{
-    boot::hold::{self, hold_guests},
-    guests::Guests,
-};
-
-pub(crate) struct Service(pub(crate) Arc<Guests>);
+use super::{Service, run_to_completion};
+use crate::boot::hold::{self, hold_guests};
 
 #[quorate_service_macro::service]
 impl HoldService for Service {
@@ -19,7 +12,7 @@ impl HoldService for Service {
         &self,
         request: Request<api::HoldGuestsRequest>,
     ) -> Result<Response<api::HoldGuestsResponse>, Status> {
-        let (guests, request) = (self.0.clone(), request.into_inner());
+        let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
             if !request.dry_run {
                 hold_guests(&guests, request.refresh).await?;
@@ -33,7 +26,7 @@ impl HoldService for Service {
         &self,
         request: Request<api::ShutDownHeldGuestsRequest>,
     ) -> Result<Response<api::ShutDownHeldGuestsResponse>, Status> {
-        let (guests, vmids) = (self.0.clone(), request.into_inner().vmids);
+        let (guests, vmids) = (self.guests.clone(), request.into_inner().vmids);
         run_to_completion(async move {
             Ok(api::ShutDownHeldGuestsResponse { warnings: hold::shut_down_held(&guests, &vmids).await? })
         })
@@ -44,6 +37,6 @@ impl HoldService for Service {
         &self,
         _: Request<api::ReleaseGuestsRequest>,
     ) -> Result<Response<api::ReleaseGuestsResponse>, Status> {
-        Ok(Response::new(api::ReleaseGuestsResponse { was_held: self.0.hold.release().await? }))
+        Ok(Response::new(api::ReleaseGuestsResponse { was_held: self.guests.hold.release().await? }))
     }
 }

@@ -1,21 +1,13 @@
 //! BackupJobService.
 
-use std::sync::Arc;
-
 use quorate_proto::guest::v1::{self as api, backup_job_service_server::BackupJobService};
 use tonic::{Request, Response, Status};
 
-use super::{ResponseStream, run_to_completion, stream_task};
+use super::{ResponseStream, Service, run_to_completion, stream_task};
 use crate::{
     checks::access::Access,
-    guests::Guests,
     jobs::{self, one_time},
 };
-
-/// Serves the backup jobs.
-pub(crate) struct Service {
-    pub(crate) guests: Arc<Guests>,
-}
 
 #[quorate_service_macro::service]
 impl BackupJobService for Service {
@@ -54,11 +46,9 @@ impl BackupJobService for Service {
         let (guests, access, request) = (self.guests.clone(), Access::of(&request), request.into_inner());
         request.options.iter().try_for_each(|options| access.check_backup(options))?;
         let event = |event| api::RunBackupJobResponse { event: Some(event), archives: Vec::new() };
-        Ok(stream_task(event, move |progress| {
-            Box::pin(async move {
-                let archives = one_time::run(&guests, request, access, progress).await?;
-                Ok(api::RunBackupJobResponse { event: None, archives })
-            })
+        Ok(stream_task(event, move |progress| async move {
+            let archives = one_time::run(&guests, request, access, progress).await?;
+            Ok(api::RunBackupJobResponse { event: None, archives })
         }))
     }
 }

@@ -1,7 +1,5 @@
 //! MigrationSupportService.
 
-use std::sync::Arc;
-
 use guestd_qemu::host::{kvm_flag, probe_cpu, qemu_version};
 use guestd_registry::owner;
 use guestd_replication::migration::clean_up_snapshots;
@@ -11,16 +9,11 @@ use quorate_proto::guest::v1::{
 use quorate_types::Vmid;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{ResponseStream, qmp_stream, run_to_completion};
+use super::{ResponseStream, Service, qmp_stream, run_to_completion};
 use crate::{
     guests::Guests,
     ops::migrate::{self, source::release_source},
 };
-
-/// Serves migrationd.
-pub(crate) struct Service {
-    pub(crate) guests: Arc<Guests>,
-}
 
 #[quorate_service_macro::service]
 impl MigrationSupportService for Service {

@@ -1,7 +1,5 @@
 //! StorageService.
 
-use std::sync::Arc;
-
 use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all};
 use guestd_volumes::reserve::{self, Progress};
 use parking_lot::Mutex;
@@ -12,18 +10,12 @@ use quorate_types::{GuestKind, Vmid};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{ResponseStream, run_to_completion};
+use super::{ResponseStream, Service, optional_vmid, run_to_completion};
 use crate::{
     checks::{access::Access, earlier_guests},
     error::Error,
-    guests::Guests,
     ops::disk,
 };
-
-/// Serves volumes.
-pub(crate) struct Service {
-    pub(crate) guests: Arc<Guests>,
-}
 
 #[quorate_service_macro::service]
 impl StorageService for Service {
@@ -50,10 +42,7 @@ impl StorageService for Service {
         request: Request<api::ListVolumesRequest>,
     ) -> Result<Response<api::ListVolumesResponse>, Status> {
         let request = request.into_inner();
-        let vmid = match request.vmid {
-            0 => None,
-            number => Some(Vmid::try_from(number).map_err(Error::from)?),
-        };
+        let vmid = optional_vmid(request.vmid)?;
         let volumes = self.guests.volumes.volumes(&request.storage, vmid).await?;
         Ok(Response::new(api::ListVolumesResponse { volumes }))
     }

@@ -1,18 +1,11 @@
 //! StorageConfigService.
 
-use std::sync::Arc;
-
 use quorate_formats::{settings::excerpt, storage::SESSION_KEYS};
 use quorate_proto::guest::v1::{self as api, storage_config_service_server::StorageConfigService};
 use tonic::{Request, Response, Status};
 
-use super::{run_to_completion, storage_status::storage_status_by_node};
-use crate::{checks::access::Access, error::Error, guests::Guests};
-
-/// Serves the definitions and the status of storages.
-pub(crate) struct Service {
-    pub(crate) guests: Arc<Guests>,
-}
+use super::{Service, run_to_completion, storage_status::storage_status_by_node};
+use crate::{checks::access::Access, error::Error};
 
 /// Rejects a web login's change of a setting that is not on the allow-list.
 fn check_update(access: Access, request: &api::UpdateStorageRequest) -> Result<(), Error> {

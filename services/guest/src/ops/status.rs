@@ -57,10 +57,7 @@ impl Guests {
             match self.status(vmid).await {
                 Ok(status) => statuses.push(status),
                 // It was removed or moved meanwhile.
-                Err(
-                    Error::Registry(RegistryError::GuestUnknown(_))
-                    | Error::Registry(RegistryError::OnOtherNode { .. }),
-                ) => {}
+                Err(Error::Registry(RegistryError::GuestUnknown(_) | RegistryError::OnOtherNode { .. })) => {}
                 Err(error) if error.is_retryable() => return Err(error),
                 // One that cannot be read hides none of the others.
                 Err(error) => statuses.push(self.unreadable(vmid, &error)),
