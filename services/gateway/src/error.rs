@@ -324,10 +324,8 @@ pub fn truncated(status: &Status) -> Status {
     if text.len() <= REJECTION_MAX {
         return status.clone();
     }
-    let head = (0..=REJECTION_MAX / 2).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
-    let tail = (text.len() - REJECTION_MAX / 2..text.len())
-        .find(|at| text.is_char_boundary(*at))
-        .unwrap_or(text.len());
+    let head = text.floor_char_boundary(REJECTION_MAX / 2);
+    let tail = text.ceil_char_boundary(text.len() - REJECTION_MAX / 2);
     let message = format!("{}[{} bytes omitted]{}", &text[..head], tail - head, &text[tail..]);
     match status::reason(status) {
         Some(found) => status::error_named(status.code(), &found.reason, message),

@@ -53,9 +53,7 @@ use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 
 use crate::{
-    auth::{
-        authenticator::Authenticator, login::Logins, members::Members, service::Access, sessions::Sessions,
-    },
+    auth::{login::Logins, members::Members, service::Access, sessions::Sessions},
     metrics::removed_nodes,
     node::LocalNode,
     pki::{expiry, server_tls::ServerTls},
@@ -200,26 +198,18 @@ fn local_node(daemon: &Daemon, address: SocketAddr) -> Result<Arc<LocalNode>, Fa
 
 fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> Proxy {
     let members = Members::new(daemon.root.clone(), node.store.clone());
-    let owner = nix::unistd::geteuid().as_raw();
     let sessions = Sessions::new(&daemon.root, node.store.clone());
-    let authenticator = Authenticator::new(owner, members.clone(), node.store.clone(), sessions.clone());
     let health = NodeHealth::new(node.daemons.clone(), daemon.shutdown.clone());
     let peers = Peers::new(node.clone(), members.clone());
     let tasks = tasks::Tasks::new(daemon, node.clone(), members.clone(), peers.clone());
     let logins = Arc::new(Logins::new(daemon, node.clone(), members, sessions));
-    Proxy::new(
-        authenticator,
-        logins.clone(),
-        peers,
-        node.daemons.clone(),
-        own_services(&logins, health, tasks),
-        daemon.metrics.clone(),
-    )
+    let own = own_services(&logins, health, tasks);
+    Proxy::new(logins, peers, own, daemon.metrics.clone())
 }
 
 /// The services that the gateway serves itself. Reflection describes those of all daemons.
 fn own_services(logins: &Arc<Logins>, health: NodeHealth, tasks: tasks::Tasks) -> Router {
-    let routes = Routes::new(AccessServiceServer::new(Access::new(logins.clone())));
+    let routes = Routes::new(AccessServiceServer::new(Access(logins.clone())));
     let routes = access::add_services(routes, logins).add_service(HealthServer::new(health));
     let routes =
         routes.add_service(quorate_proto::task::v1::task_service_server::TaskServiceServer::new(tasks));

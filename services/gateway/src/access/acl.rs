@@ -7,14 +7,17 @@ use quorate_formats::{
     access::{AccessControl, NO_ACCESS, Permissions, Privilege, Privileges, is_acl_path},
     users::{ROOT, normalized, owner},
 };
-use quorate_proto::access::v1 as api;
+use quorate_proto::access::v1::{
+    self as api, GetPermissionsRequest, GetPermissionsResponse, ListAclRequest, ListAclResponse,
+    UpdateAclRequest, UpdateAclResponse,
+};
 
 use super::{
     Actor,
     edit::{Edit, edit},
     input, tokens,
 };
-use crate::{auth::login::Logins, error::Error};
+use crate::error::Error;
 
 const TOP_PATHS: [&str; 8] =
     ["/", "/access", "/access/groups", "/nodes", "/pool", "/sdn", "/storage", "/vms"];
@@ -47,12 +50,8 @@ fn existing(access: &AccessControl, id: &str) -> Result<String, Error> {
     }
 }
 
-pub(super) async fn list(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::ListAclRequest,
-) -> Result<api::ListAclResponse, Error> {
-    let accounts = logins.sessions.accounts().await?;
+pub(super) async fn list(actor: &Actor, request: ListAclRequest) -> Result<ListAclResponse, Error> {
+    let accounts = actor.accounts().await?;
     let sees_all = actor.permissions.has("/access", Privilege::SysAudit);
     let mut all = BTreeMap::<[&String; 3], bool>::new();
     for line in accounts.access.acl() {
@@ -81,21 +80,19 @@ pub(super) async fn list(
             propagate,
         }
     });
-    Ok(api::ListAclResponse { entries: entries.collect(), next_page_token })
+    Ok(ListAclResponse { entries: entries.collect(), next_page_token })
 }
 
 /// The subjects of a request, as `user.cfg` spells them. Those of existing entries can be removed even if they no longer exist.
-fn subjects(access: &AccessControl, request: &api::UpdateAclRequest) -> Result<Vec<String>, Error> {
+fn subjects(access: &AccessControl, request: &UpdateAclRequest) -> Result<Vec<String>, Error> {
     let listed: BTreeSet<&String> =
         access.acl().filter(|_| request.delete).flat_map(|line| &line.subjects).collect();
     let mut subjects = BTreeSet::new();
     for (field, ids) in [("users", &request.users), ("tokens", &request.tokens)] {
         for id in ids {
             if (owner(id) == id) != (field == "users") {
-                return Err(Error::invalid_field(
-                    field,
-                    format!("'{id}' is not one: a user is NAME@REALM, a token NAME@REALM!TOKEN"),
-                ));
+                let message = format!("'{id}' is not one: a user is NAME@REALM, a token NAME@REALM!TOKEN");
+                return Err(Error::invalid_field(field, message));
             }
             subjects.insert(if listed.contains(id) { id.clone() } else { existing(access, id)? });
         }
@@ -134,11 +131,7 @@ fn check_losses(edit: &Edit, actor: &Actor, subjects: &[String], is_limited: boo
     Ok(())
 }
 
-pub(super) async fn update(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::UpdateAclRequest,
-) -> Result<api::UpdateAclResponse, Error> {
+pub(super) async fn update(actor: &Actor, request: UpdateAclRequest) -> Result<UpdateAclResponse, Error> {
     let (path, propagates) = (valid_path(&request.path)?, request.propagate.unwrap_or(true));
     require_modify(actor, &path)?;
     let roles: Vec<String> = request.roles.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect();
@@ -152,7 +145,7 @@ pub(super) async fn update(
     } else {
         actor.permissions.on(&path)
     };
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         for role in &roles {
             let is_stale =
                 request.delete && !is_limited && edit.access.acl().any(|line| line.roles.contains(role));
@@ -178,15 +171,14 @@ pub(super) async fn update(
         Ok(message)
     })
     .await?;
-    Ok(api::UpdateAclResponse {})
+    Ok(UpdateAclResponse {})
 }
 
 pub(super) async fn permissions(
-    logins: &Logins,
     actor: &Actor,
-    request: api::GetPermissionsRequest,
-) -> Result<api::GetPermissionsResponse, Error> {
-    let accounts = logins.sessions.accounts().await?;
+    request: GetPermissionsRequest,
+) -> Result<GetPermissionsResponse, Error> {
+    let accounts = actor.accounts().await?;
     let (access, subject) = (&accounts.access, request.subject.as_str());
     let permissions = if subject.is_empty() || actor.id() == Some(subject) {
         actor.permissions.clone()
@@ -219,7 +211,7 @@ pub(super) async fn permissions(
             here.iter().map(|privilege| (privilege.to_string(), below.contains(privilege))).collect();
         api::PathPermissions { path: path.to_owned(), privileges }
     });
-    Ok(api::GetPermissionsResponse { paths: paths.collect(), next_page_token })
+    Ok(GetPermissionsResponse { paths: paths.collect(), next_page_token })
 }
 
 /// The paths whose privileges differ from those that their nearest remaining ancestor propagates.

@@ -1,6 +1,6 @@
 //! The caller of a management call, and the users that it may view and manage.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use quorate_formats::{
     access::{AccessControl, Permissions, Privilege, Privileges},
@@ -25,8 +25,9 @@ pub(super) fn group_path(group: &str) -> String {
     format!("{GROUPS}/{group}")
 }
 
-/// The caller of one call.
+/// The caller of one call, with the logins of the node that serves it.
 pub(crate) struct Actor {
+    pub(crate) logins: Arc<Logins>,
     caller: Caller,
     pub(super) permissions: Permissions,
     method: &'static str,
@@ -37,11 +38,21 @@ pub(crate) struct Actor {
 
 impl Actor {
     /// The caller that the router has authenticated.
-    pub(crate) fn of<T>(request: &Request<T>, method: &'static str) -> Result<Self, Error> {
+    pub(crate) fn of<T>(
+        logins: &Arc<Logins>,
+        request: &Request<T>,
+        method: &'static str,
+    ) -> Result<Self, Error> {
         let caller = request.extensions().get::<Caller>().cloned().ok_or(Error::SessionRequired)?;
         let is_recent = !request.metadata().contains_key("authorization")
             && matches!(&caller, Caller::User { session: Some(ticket), .. } if now() < ticket.began + RECENT);
-        Ok(Self { permissions: caller.permissions(), caller, method, from: peer(request), is_recent })
+        let (logins, permissions) = (logins.clone(), caller.permissions());
+        Ok(Self { logins, permissions, caller, method, from: peer(request), is_recent })
+    }
+
+    /// The current accounts.
+    pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>, Error> {
+        self.logins.sessions.accounts().await
     }
 
     /// The user or API token; `None` for root on a node.
@@ -67,8 +78,7 @@ impl Actor {
     }
 
     pub(super) fn missing(&self, path: &str, privilege: Privilege) -> Error {
-        let (method, caller) = (self.method.to_owned(), self.caller.describe());
-        Error::PrivilegeMissing { method, path: path.to_owned(), privilege: privilege.to_string(), caller }
+        self.caller.lacks(self.method, path, privilege)
     }
 
     pub(super) fn require(&self, path: &str, privilege: Privilege) -> Result<(), Error> {
@@ -162,9 +172,9 @@ impl Actor {
     }
 
     /// Verifies the caller's own password before it changes how `name` logs in. `root@pam` needs it only for its own account.
-    pub(super) async fn confirm(&self, logins: &Logins, name: &str, password: &str) -> Result<(), Error> {
+    pub(super) async fn confirm(&self, name: &str, password: &str) -> Result<(), Error> {
         self.require_no_token()?;
-        let accounts = logins.sessions.accounts().await?;
+        let accounts = self.accounts().await?;
         let user = self.controlled(&accounts.access, name)?;
         let Some(own) = self.id().filter(|own| *own != ROOT || user == ROOT) else { return Ok(()) };
         if accounts.realms.kind_of(own) == Some(Kind::OpenId) {
@@ -177,7 +187,7 @@ impl Actor {
         if password.is_empty() {
             return Err(wrong());
         }
-        match logins.by_password(own, password.to_owned(), self.from, Accounts::admit).await {
+        match self.logins.by_password(own, password.to_owned(), self.from, Accounts::admit).await {
             Err(Error::LoginFailed) => Err(wrong()),
             verified => verified.map(drop),
         }

@@ -114,15 +114,25 @@ impl Edit {
     }
 }
 
-/// Changes the files, and returns the entry for the cluster log.
-type Change<'a> = dyn FnMut(&mut Edit) -> Result<String, Error> + Send + 'a;
+/// Changes the files.
+type Change<'a, T> = dyn FnMut(&mut Edit) -> Result<T, Error> + Send + 'a;
+
+/// Applies a caller's `change`, which returns the entry for the cluster log, and returns the accounts afterwards.
+pub(super) async fn edit(actor: &Actor, change: &mut Change<'_, String>) -> Result<Arc<Accounts>, Error> {
+    apply(&actor.logins, Some(actor), change).await
+}
+
+/// Applies a `change` that the gateway makes for itself, such as spending a second factor. No privileges are compared.
+pub(crate) async fn edit_unlogged(logins: &Logins, change: &mut Change<'_, ()>) -> Result<(), Error> {
+    apply(logins, None, &mut |edit| change(edit).map(|()| String::new())).await.map(drop)
+}
 
 /// Applies `change` atomically, retrying after a concurrent write, and returns the accounts afterwards. Requires quorum even if
 /// nothing changes, because the replica may be stale.
-pub(crate) async fn edit(
+async fn apply(
     logins: &Logins,
     actor: Option<&Actor>,
-    change: &mut Change<'_>,
+    change: &mut Change<'_, String>,
 ) -> Result<Arc<Accounts>, Error> {
     let (store, turn) = (&logins.node.store, logins.editing.lock().await);
     let mut attempt = 0;
@@ -150,10 +160,8 @@ pub(crate) async fn edit(
         let message = change(&mut edit)?;
         actor.map_or(Ok(()), |actor| edit.check_gains(actor))?;
         let mut transaction = Transaction::default();
-        for (index, after) in [edit.config.print().into(), edit.shadow, edit.secrets, edit.tfa, edit.domains]
-            .into_iter()
-            .enumerate()
-        {
+        let after = [edit.config.print().into(), edit.shadow, edit.secrets, edit.tfa, edit.domains];
+        for (index, after) in after.into_iter().enumerate() {
             if after == before[index] {
                 transaction.check(FILES[index], versions[index]);
             } else {

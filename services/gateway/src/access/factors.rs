@@ -7,7 +7,11 @@ use quorate_formats::{
     },
     users::UserChange,
 };
-use quorate_proto::access::v1 as api;
+use quorate_proto::access::v1::{
+    self as api, AddTotpRequest, AddTotpResponse, CreateRecoveryKeysRequest, CreateRecoveryKeysResponse,
+    DeleteFactorRequest, DeleteFactorResponse, ListFactorsRequest, ListFactorsResponse, UnlockFactorsRequest,
+    UnlockFactorsResponse,
+};
 
 use super::{
     Actor,
@@ -15,7 +19,7 @@ use super::{
     input,
 };
 use crate::{
-    auth::{codes, login::Logins, now},
+    auth::{codes, now},
     error::Error,
 };
 
@@ -32,12 +36,8 @@ fn store(edit: &mut Edit, user: &str, factors: UserFactors) -> Result<(), Error>
     edit.set_factors(user, factors)
 }
 
-pub(super) async fn list(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::ListFactorsRequest,
-) -> Result<api::ListFactorsResponse, Error> {
-    let accounts = logins.sessions.accounts().await?;
+pub(super) async fn list(actor: &Actor, request: ListFactorsRequest) -> Result<ListFactorsResponse, Error> {
+    let accounts = actor.accounts().await?;
     let factors = accounts.factors.of(&actor.visible(&accounts.access, &request.user)?);
     let wire = |factor: Factor| api::Factor {
         id: factor.id,
@@ -47,33 +47,27 @@ pub(super) async fn list(
         enabled: factor.enabled,
         keys_left: factor.keys_left as u32,
     };
-    Ok(api::ListFactorsResponse {
+    Ok(ListFactorsResponse {
         factors: factors.list().into_iter().map(wire).collect(),
         totp_locked: factors.is_totp_locked(),
         locked_until: factors.locked_until(now()).and_then(input::time),
     })
 }
 
-pub(super) async fn add_totp(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::AddTotpRequest,
-) -> Result<api::AddTotpResponse, Error> {
-    actor.confirm(logins, &request.user, &request.current_password).await?;
+pub(super) async fn add_totp(actor: &Actor, request: AddTotpRequest) -> Result<AddTotpResponse, Error> {
+    actor.confirm(&request.user, &request.current_password).await?;
     input::text("description", Some(&request.description), input::TEXT_MAX)?;
     input::text("uri", Some(&request.uri), URI_MAX)?;
     let totp = Totp::parse(&request.uri).map_err(|expected| Error::invalid_field("uri", expected))?;
     let wrong = || Error::invalid_field("code", "is not the current code of this secret; check the clocks");
     codes::step_of(&totp, &request.code, now()).ok_or_else(wrong)?;
     let id = codes::uuid();
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         let user = actor.controlled(&edit.access, &request.user)?;
         let mut factors = edit.factors(&user)?;
         if factors.list().len() >= FACTORS_MAX {
-            return Err(Error::invalid_field(
-                "user",
-                format!("'{user}' already has {FACTORS_MAX} second factors; delete one"),
-            ));
+            let message = format!("'{user}' already has {FACTORS_MAX} second factors; delete one");
+            return Err(Error::invalid_field("user", message));
         }
         // As in Proxmox VE, the confirming code also works for one login.
         factors.add_totp(&id, &request.description, now(), request.uri.trim(), 0);
@@ -81,19 +75,18 @@ pub(super) async fn add_totp(
         Ok(format!("a TOTP secret was added for {user}"))
     })
     .await?;
-    Ok(api::AddTotpResponse { id })
+    Ok(AddTotpResponse { id })
 }
 
 pub(super) async fn create_recovery_keys(
-    logins: &Logins,
     actor: &Actor,
-    request: api::CreateRecoveryKeysRequest,
-) -> Result<api::CreateRecoveryKeysResponse, Error> {
-    actor.confirm(logins, &request.user, &request.current_password).await?;
+    request: CreateRecoveryKeysRequest,
+) -> Result<CreateRecoveryKeysResponse, Error> {
+    actor.confirm(&request.user, &request.current_password).await?;
     let keys: Vec<String> = (0..RECOVERY_KEYS).map(|_| codes::recovery_key()).collect();
     let secret = format!("{:016x}", rand::random::<u64>());
     let hashes: Vec<String> = keys.iter().map(|key| codes::recovery_hash(&secret, key)).collect();
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         let user = actor.controlled(&edit.access, &request.user)?;
         let mut factors = edit.factors(&user)?;
         factors.set_recovery(&secret, &hashes, now());
@@ -101,16 +94,15 @@ pub(super) async fn create_recovery_keys(
         Ok(format!("recovery keys were created for {user}"))
     })
     .await?;
-    Ok(api::CreateRecoveryKeysResponse { keys })
+    Ok(CreateRecoveryKeysResponse { keys })
 }
 
 pub(super) async fn delete(
-    logins: &Logins,
     actor: &Actor,
-    request: api::DeleteFactorRequest,
-) -> Result<api::DeleteFactorResponse, Error> {
-    actor.confirm(logins, &request.user, &request.current_password).await?;
-    edit(logins, Some(actor), &mut |edit| {
+    request: DeleteFactorRequest,
+) -> Result<DeleteFactorResponse, Error> {
+    actor.confirm(&request.user, &request.current_password).await?;
+    edit(actor, &mut |edit| {
         let user = actor.controlled(&edit.access, &request.user)?;
         let mut factors = edit.factors(&user)?;
         if request.id.is_empty() {
@@ -124,16 +116,15 @@ pub(super) async fn delete(
         Ok(format!("a second factor of {user} was removed"))
     })
     .await?;
-    Ok(api::DeleteFactorResponse {})
+    Ok(DeleteFactorResponse {})
 }
 
 pub(super) async fn unlock(
-    logins: &Logins,
     actor: &Actor,
-    request: api::UnlockFactorsRequest,
-) -> Result<api::UnlockFactorsResponse, Error> {
+    request: UnlockFactorsRequest,
+) -> Result<UnlockFactorsResponse, Error> {
     let (mut user, mut was_locked) = (String::new(), false);
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         user = actor.managed(&edit.access, &request.user)?;
         actor.controlled(&edit.access, &user)?;
         let mut factors = edit.factors(&user)?;
@@ -143,6 +134,6 @@ pub(super) async fn unlock(
         Ok(format!("the second factors of {user} were unlocked"))
     })
     .await?;
-    logins.failures.lock().await.remove(&user);
-    Ok(api::UnlockFactorsResponse { was_locked })
+    actor.logins.failures.lock().await.remove(&user);
+    Ok(UnlockFactorsResponse { was_locked })
 }

@@ -1,7 +1,10 @@
 //! Groups of users.
 
 use quorate_formats::access::Privilege::{self, GroupAllocate, SysAudit, UserModify};
-use quorate_proto::access::v1 as api;
+use quorate_proto::access::v1::{
+    self as api, CreateGroupRequest, CreateGroupResponse, DeleteGroupRequest, DeleteGroupResponse,
+    ListGroupsRequest, ListGroupsResponse, UpdateGroupRequest, UpdateGroupResponse,
+};
 
 use super::{
     Actor,
@@ -9,16 +12,12 @@ use super::{
     edit,
     input::{self, COMMENT_MAX},
 };
-use crate::{auth::login::Logins, error::Error};
+use crate::error::Error;
 
 const TO_SEE: &[Privilege] = &[SysAudit, UserModify, GroupAllocate];
 
-pub(super) async fn list(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::ListGroupsRequest,
-) -> Result<api::ListGroupsResponse, Error> {
-    let accounts = logins.sessions.accounts().await?;
+pub(super) async fn list(actor: &Actor, request: ListGroupsRequest) -> Result<ListGroupsResponse, Error> {
+    let accounts = actor.accounts().await?;
     let all = &accounts.access.groups;
     if !request.id.is_empty() {
         actor.require_any(&group_path(&request.id), TO_SEE)?;
@@ -31,19 +30,15 @@ pub(super) async fn list(
         members: all[id].members.clone(),
         comment: all[id].comment.clone(),
     };
-    Ok(api::ListGroupsResponse { groups: ids.into_iter().map(group).collect(), next_page_token })
+    Ok(ListGroupsResponse { groups: ids.into_iter().map(group).collect(), next_page_token })
 }
 
-pub(super) async fn create(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::CreateGroupRequest,
-) -> Result<api::CreateGroupResponse, Error> {
-    let api::CreateGroupRequest { id, comment } = request;
+pub(super) async fn create(actor: &Actor, request: CreateGroupRequest) -> Result<CreateGroupResponse, Error> {
+    let CreateGroupRequest { id, comment } = request;
     actor.require(GROUPS, GroupAllocate)?;
     input::name("id", &id)?;
     input::text("comment", Some(&comment), COMMENT_MAX)?;
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         input::unused("group", &edit.access.groups, &id)?;
         // A group of this name may have been removed by hand.
         edit.config.remove_group(&id);
@@ -51,39 +46,31 @@ pub(super) async fn create(
         Ok(format!("group {id} was added"))
     })
     .await?;
-    Ok(api::CreateGroupResponse {})
+    Ok(CreateGroupResponse {})
 }
 
-pub(super) async fn update(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::UpdateGroupRequest,
-) -> Result<api::UpdateGroupResponse, Error> {
-    let api::UpdateGroupRequest { id, comment } = request;
+pub(super) async fn update(actor: &Actor, request: UpdateGroupRequest) -> Result<UpdateGroupResponse, Error> {
+    let UpdateGroupRequest { id, comment } = request;
     actor.require(&group_path(&id), GroupAllocate)?;
     input::text("comment", comment.as_deref(), COMMENT_MAX)?;
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         input::existing("group", &edit.access.groups, &id)?;
         edit.config.put_group(&id, comment.as_deref());
         Ok(format!("group {id} was updated"))
     })
     .await?;
-    Ok(api::UpdateGroupResponse {})
+    Ok(UpdateGroupResponse {})
 }
 
-pub(super) async fn delete(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::DeleteGroupRequest,
-) -> Result<api::DeleteGroupResponse, Error> {
+pub(super) async fn delete(actor: &Actor, request: DeleteGroupRequest) -> Result<DeleteGroupResponse, Error> {
     let id = request.id;
     actor.require(&group_path(&id), GroupAllocate)?;
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         input::existing("group", &edit.access.groups, &id)?;
         edit.config.remove_group(&id);
         edit.affected.push(format!("@{id}"));
         Ok(format!("group {id} was removed"))
     })
     .await?;
-    Ok(api::DeleteGroupResponse {})
+    Ok(DeleteGroupResponse {})
 }

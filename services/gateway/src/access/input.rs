@@ -77,8 +77,7 @@ pub(super) async fn hash(logins: &Logins, password: String) -> Result<Option<Str
         return Err(password_length());
     }
     let hashed = logins.hashes.run(move || passwords::hash(&password)).await;
-    let hashed = hashed.map_err(|_| Error::Internal("the password hashing task panicked".into()))?;
-    hashed.map(Some).map_err(|error| Error::Internal(error.to_string()))
+    hashed.map_err(|_| Error::Internal("the password hashing task panicked".into()))?.map(Some)
 }
 
 pub(super) fn password_length() -> Error {

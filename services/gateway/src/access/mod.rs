@@ -32,7 +32,8 @@ mod users;
 use std::sync::Arc;
 
 pub(crate) use actor::Actor;
-pub(crate) use edit::edit;
+use edit::edit;
+pub(crate) use edit::edit_unlogged;
 use quorate_proto::access::v1::{
     self as api,
     console_ticket_service_server::ConsoleTicketServiceServer,
@@ -63,8 +64,8 @@ macro_rules! serve {
         #[tonic::async_trait]
         impl $service for Handlers {
             $(async fn $method(&self, request: Request<api::$request>) -> Result<Response<api::$response>, Status> {
-                let actor = Actor::of(&request, stringify!($request).trim_end_matches("Request"))?;
-                Ok(Response::new($handler(&self.0, &actor, request.into_inner()).await?))
+                let actor = Actor::of(&self.0, &request, stringify!($request).trim_end_matches("Request"))?;
+                Ok(Response::new($handler(&actor, request.into_inner()).await?))
             })*
         }
     };

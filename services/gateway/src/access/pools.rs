@@ -12,16 +12,16 @@ use quorate_formats::{
     storage::StorageConfig,
     users::PoolLine,
 };
-use quorate_proto::access::v1 as api;
+use quorate_proto::access::v1::{
+    self as api, CreatePoolRequest, CreatePoolResponse, DeletePoolRequest, DeletePoolResponse,
+    ListPoolsRequest, ListPoolsResponse, UpdatePoolRequest, UpdatePoolResponse,
+};
 
 use super::{
     Actor, acl, edit,
     input::{self, COMMENT_MAX},
 };
-use crate::{
-    auth::{login::Logins, sessions::content},
-    error::Error,
-};
+use crate::{auth::sessions::content, error::Error};
 
 fn path(pool: &str) -> String {
     format!("/pool/{pool}")
@@ -31,12 +31,8 @@ fn existing<'a>(access: &'a AccessControl, id: &str) -> Result<&'a PoolLine, Err
     access.pools.get(id).ok_or_else(|| Error::PoolUnknown(id.to_owned()))
 }
 
-pub(super) async fn list(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::ListPoolsRequest,
-) -> Result<api::ListPoolsResponse, Error> {
-    let accounts = logins.sessions.accounts().await?;
+pub(super) async fn list(actor: &Actor, request: ListPoolsRequest) -> Result<ListPoolsResponse, Error> {
+    let accounts = actor.accounts().await?;
     let all = &accounts.access.pools;
     if !request.id.is_empty() {
         actor.require(&path(&request.id), PoolAudit)?;
@@ -50,24 +46,18 @@ pub(super) async fn list(
         guests: pool.vmids().collect(),
         storages: pool.storages.clone(),
     });
-    Ok(api::ListPoolsResponse { pools: pools.collect(), next_page_token })
+    Ok(ListPoolsResponse { pools: pools.collect(), next_page_token })
 }
 
-pub(super) async fn create(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::CreatePoolRequest,
-) -> Result<api::CreatePoolResponse, Error> {
-    let api::CreatePoolRequest { id, comment } = request;
+pub(super) async fn create(actor: &Actor, request: CreatePoolRequest) -> Result<CreatePoolResponse, Error> {
+    let CreatePoolRequest { id, comment } = request;
     if !is_pool_name(&id) {
-        return Err(Error::invalid_field(
-            "id",
-            "expected up to three names of letters, digits, '.', '_' or '-', such as dev/web",
-        ));
+        let message = "expected up to three names of letters, digits, '.', '_' or '-', such as dev/web";
+        return Err(Error::invalid_field("id", message));
     }
     actor.require(&path(&id), PoolAllocate)?;
     input::text("comment", Some(&comment), COMMENT_MAX)?;
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         input::unused("pool", &edit.access.pools, &id)?;
         if let Some((parent, _)) = id.rsplit_once('/') {
             existing(&edit.access, parent)?;
@@ -76,31 +66,27 @@ pub(super) async fn create(
         Ok(format!("pool {id} was added"))
     })
     .await?;
-    Ok(api::CreatePoolResponse {})
+    Ok(CreatePoolResponse {})
 }
 
 /// The guests and storages that exist.
-async fn inventory(logins: &Logins) -> Result<(BTreeSet<u32>, BTreeSet<String>), Error> {
-    let store = &logins.node.store;
+async fn inventory(actor: &Actor) -> Result<(BTreeSet<u32>, BTreeSet<String>), Error> {
+    let store = &actor.logins.node.store;
     let (guests, storages) = tokio::try_join!(store.guests(), store.get(STORAGE_CFG))?;
     let storages = StorageConfig::parse(&content(storages))
         .map(|config| config.all().iter().map(|one| one.name.clone()).collect());
     Ok((guests.iter().map(|guest| guest.vmid).collect(), storages.unwrap_or_default()))
 }
 
-pub(super) async fn update(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::UpdatePoolRequest,
-) -> Result<api::UpdatePoolResponse, Error> {
-    let api::UpdatePoolRequest { id, comment, guests, storages, delete, allow_move } = request;
+pub(super) async fn update(actor: &Actor, request: UpdatePoolRequest) -> Result<UpdatePoolResponse, Error> {
+    let UpdatePoolRequest { id, comment, guests, storages, delete, allow_move } = request;
     actor.require(&path(&id), PoolAllocate)?;
     input::text("comment", comment.as_deref(), COMMENT_MAX)?;
     guests.iter().try_for_each(|vmid| acl::require_modify(actor, &format!("/vms/{vmid}")))?;
     storages.iter().try_for_each(|storage| acl::require_modify(actor, &format!("/storage/{storage}")))?;
     let named: BTreeSet<u32> = guests.iter().copied().collect();
-    let inventory = inventory(logins).await?;
-    edit(logins, Some(actor), &mut |edit| {
+    let inventory = inventory(actor).await?;
+    edit(actor, &mut |edit| {
         let pool = existing(&edit.access, &id)?;
         let members = (pool.vmids().collect(), pool.storages.iter().cloned().collect());
         let (known, fault) =
@@ -129,18 +115,14 @@ pub(super) async fn update(
         Ok(format!("pool {id} was updated"))
     })
     .await?;
-    Ok(api::UpdatePoolResponse {})
+    Ok(UpdatePoolResponse {})
 }
 
-pub(super) async fn delete(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::DeletePoolRequest,
-) -> Result<api::DeletePoolResponse, Error> {
+pub(super) async fn delete(actor: &Actor, request: DeletePoolRequest) -> Result<DeletePoolResponse, Error> {
     let id = request.id;
     actor.require(&path(&id), PoolAllocate)?;
-    let (guests, storages) = inventory(logins).await?;
-    edit(logins, Some(actor), &mut |edit| {
+    let (guests, storages) = inventory(actor).await?;
+    edit(actor, &mut |edit| {
         let (pool, prefix) = (existing(&edit.access, &id)?, format!("{id}/"));
         let guest = pool.vmids().find(|vmid| guests.contains(vmid)).map(|vmid| format!("VM {vmid}"));
         let storage =
@@ -156,5 +138,5 @@ pub(super) async fn delete(
         Ok(format!("pool {id} was removed"))
     })
     .await?;
-    Ok(api::DeletePoolResponse {})
+    Ok(DeletePoolResponse {})
 }

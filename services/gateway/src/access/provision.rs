@@ -10,7 +10,7 @@ use quorate_formats::{
 use serde_json::Value;
 
 use super::{
-    edit::{Edit, edit},
+    edit::{Edit, edit_unlogged},
     input,
 };
 use crate::{
@@ -213,16 +213,14 @@ pub(crate) async fn at_login(
         tracing::warn!(user, count = plan.warnings.len(), first, "some claims were skipped");
     }
     if !plan.changes.is_empty() {
-        edit(logins, None, &mut |edit| {
+        edit_unlogged(logins, &mut |edit| {
             plan = plan_for(&edit.access, &edit.realms)?;
-            plan.apply(edit, realm).map(|()| String::new())
+            plan.apply(edit, realm)
         })
         .await?;
         let first = plan.changes[..plan.changes.len().min(5)].join("; ");
-        logins
-            .node
-            .log(user, &format!("changes by the OpenID login ({}): {first}", plan.changes.len()))
-            .await;
+        let message = format!("changes by the OpenID login ({}): {first}", plan.changes.len());
+        logins.node.log(user, &message).await;
     }
     Ok(())
 }

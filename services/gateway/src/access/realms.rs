@@ -14,16 +14,19 @@ use quorate_formats::{
     syntax::section::{self, Section, SectionConfig},
     users::owner,
 };
-use quorate_proto::access::v1 as api;
+use quorate_proto::access::v1::{
+    CreateRealmRequest, CreateRealmResponse, DeleteRealmRequest, DeleteRealmResponse, GetRealmRequest,
+    GetRealmResponse, UpdateRealmRequest, UpdateRealmResponse,
+};
 use quorate_types::Reason;
 use sha1::{Digest as _, Sha1};
 
 use super::{
     Actor,
-    edit::{Edit, edit},
+    edit::{Edit, edit, edit_unlogged},
 };
 use crate::{
-    auth::{login::Logins, sessions::content},
+    auth::sessions::content,
     error::Error,
     realms::{Kind, Realm, Realms, realm_of},
 };
@@ -184,20 +187,14 @@ fn put(config: &mut SectionConfig, realm: &Realm) {
 }
 
 /// Applies a request to `stored`, which is empty for a new realm.
-async fn save(
-    logins: &Logins,
-    actor: &Actor,
-    stored: &Realm,
-    is_new: bool,
-    request: api::UpdateRealmRequest,
-) -> Result<(), Error> {
+async fn save(actor: &Actor, stored: &Realm, is_new: bool, request: UpdateRealmRequest) -> Result<(), Error> {
     let (id, secret) = (&stored.name, stored.kind.secret_key());
     if let Some(key) = request.delete.iter().find(|key| request.settings.contains_key(*key)) {
         return Err(invalid(format!("cannot both set and delete '{}'", excerpt(key))));
     }
     let changes: BTreeMap<_, _> =
         request.delete.into_iter().map(|key| (key, String::new())).chain(request.settings).collect();
-    let before = logins.providers.with_secret(stored).await?;
+    let before = actor.logins.providers.with_secret(stored).await?;
     let after = changed(&before, &changes)?;
     if !is_new && before.get("username-claim") != after.get("username-claim") {
         return Err(invalid(
@@ -207,10 +204,10 @@ async fn save(
     authorize(actor, &before, &after, changes.contains_key(secret))?;
     if request.check_connection {
         // Only a caller who may make the change can use the stored secret.
-        edit(logins, None, &mut |edit| require_control(edit, actor, id).map(|()| String::new())).await?;
-        logins.providers.check(&after).await?;
+        edit_unlogged(&actor.logins, &mut |edit| require_control(edit, actor, id)).await?;
+        actor.logins.providers.check(&after).await?;
     }
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         if edit.realms.get(id) != (!is_new).then_some(stored)
             || !request.digest.is_empty() && request.digest != digest(&edit.domains, edit.domains_version)
         {
@@ -228,16 +225,12 @@ async fn save(
     .map(drop)
 }
 
-pub(super) async fn get(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::GetRealmRequest,
-) -> Result<api::GetRealmResponse, Error> {
-    let file = logins.node.store.get(DOMAINS_CFG).await?;
+pub(super) async fn get(actor: &Actor, request: GetRealmRequest) -> Result<GetRealmResponse, Error> {
+    let file = actor.logins.node.store.get(DOMAINS_CFG).await?;
     let (version, domains) = (file.as_ref().map_or(0, |file| file.version), content(file));
     let realms = Realms::parse(&secrets::masked(DOMAINS_CFG, &domains));
     let realm = existing(&realms, &request.id)?;
-    let mut response = api::GetRealmResponse { realm: Some(realms.wire(realm)), ..Default::default() };
+    let mut response = GetRealmResponse { realm: Some(realms.wire(realm)), ..Default::default() };
     if actor.has_any(&realm_path(&request.id), &[RealmAllocate, SysAudit]) {
         response.settings.extend(realm.settings.clone());
         response.settings.retain(|key, _| realm.kind.has(key) && key != realm.kind.secret_key());
@@ -246,57 +239,40 @@ pub(super) async fn get(
     Ok(response)
 }
 
-pub(super) async fn create(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::CreateRealmRequest,
-) -> Result<api::CreateRealmResponse, Error> {
-    let api::CreateRealmRequest { id, r#type, settings, check_connection } = request;
+pub(super) async fn create(actor: &Actor, request: CreateRealmRequest) -> Result<CreateRealmResponse, Error> {
+    let CreateRealmRequest { id, r#type, settings, check_connection } = request;
     actor.require(&realm_path(&id), RealmAllocate)?;
     // A realm named `admins` owns every present and future group `*-admins`.
     actor.require("/", PermissionsModify)?;
-    let accounts = logins.sessions.accounts().await?;
+    let accounts = actor.accounts().await?;
     if accounts.realms.get(&id).is_some() {
         return Err(Error::EntryExists { kind: "realm", id });
     }
     if !Realm::is_name(&id) {
-        return Err(Error::invalid_field(
-            "realm",
-            "expected 2 to 32 letters, digits, '.', '_' or '-', beginning with a letter",
-        ));
+        let message = "expected 2 to 32 letters, digits, '.', '_' or '-', beginning with a letter";
+        return Err(Error::invalid_field("realm", message));
     }
     if accounts.realms.iter().count() >= REALMS_MAX {
-        return Err(Error::invalid_field(
-            "realm",
-            format!("there are already {REALMS_MAX} realms; delete one"),
-        ));
+        let message = format!("there are already {REALMS_MAX} realms; delete one");
+        return Err(Error::invalid_field("realm", message));
     }
     let kind = Kind::parse(&r#type).filter(|kind| !kind.is_built_in());
     let kind = kind.ok_or_else(|| Error::invalid_field("type", "expected ldap, ad or openid"))?;
-    let request = api::UpdateRealmRequest { settings, check_connection, ..Default::default() };
-    save(logins, actor, &Realm::new(&id, kind), true, request).await.map(|()| api::CreateRealmResponse {})
+    let request = UpdateRealmRequest { settings, check_connection, ..Default::default() };
+    save(actor, &Realm::new(&id, kind), true, request).await.map(|()| CreateRealmResponse {})
 }
 
-pub(super) async fn update(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::UpdateRealmRequest,
-) -> Result<api::UpdateRealmResponse, Error> {
+pub(super) async fn update(actor: &Actor, request: UpdateRealmRequest) -> Result<UpdateRealmResponse, Error> {
     actor.require(&realm_path(&request.id), RealmAllocate)?;
-    let accounts = logins.sessions.accounts().await?;
-    save(logins, actor, existing(&accounts.realms, &request.id)?, false, request)
-        .await
-        .map(|()| api::UpdateRealmResponse {})
+    let accounts = actor.accounts().await?;
+    save(actor, existing(&accounts.realms, &request.id)?, false, request).await?;
+    Ok(UpdateRealmResponse {})
 }
 
-pub(super) async fn delete(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::DeleteRealmRequest,
-) -> Result<api::DeleteRealmResponse, Error> {
+pub(super) async fn delete(actor: &Actor, request: DeleteRealmRequest) -> Result<DeleteRealmResponse, Error> {
     let id = request.id;
     actor.require(&realm_path(&id), RealmAllocate)?;
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         let realm = existing(&edit.realms, &id)?;
         if realm.kind.is_built_in() {
             return Err(Error::invalid_field("realm", format!("'{id}' is built in and cannot be removed")));
@@ -307,7 +283,7 @@ pub(super) async fn delete(
         Ok(format!("realm {id} was removed"))
     })
     .await?;
-    Ok(api::DeleteRealmResponse {})
+    Ok(DeleteRealmResponse {})
 }
 
 #[cfg(test)]

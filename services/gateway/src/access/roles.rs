@@ -1,14 +1,17 @@
 //! Roles.
 
 use quorate_formats::access::{Privilege, Privileges, built_in_roles};
-use quorate_proto::access::v1 as api;
+use quorate_proto::access::v1::{
+    self as api, CreateRoleRequest, CreateRoleResponse, DeleteRoleRequest, DeleteRoleResponse,
+    ListRolesRequest, ListRolesResponse, UpdateRoleRequest, UpdateRoleResponse,
+};
 
 use super::{
     Actor,
     edit::{Edit, edit},
     input,
 };
-use crate::{auth::login::Logins, error::Error};
+use crate::error::Error;
 
 fn is_built_in(id: &str) -> bool {
     built_in_roles().any(|(name, _)| name == id)
@@ -38,12 +41,8 @@ fn begin(edit: &mut Edit, actor: &Actor, id: &str, must_exist: bool) -> Result<(
     Ok(())
 }
 
-pub(super) async fn list(
-    logins: &Logins,
-    _: &Actor,
-    request: api::ListRolesRequest,
-) -> Result<api::ListRolesResponse, Error> {
-    let accounts = logins.sessions.accounts().await?;
+pub(super) async fn list(actor: &Actor, request: ListRolesRequest) -> Result<ListRolesResponse, Error> {
+    let accounts = actor.accounts().await?;
     let all = &accounts.access.roles;
     if !request.id.is_empty() {
         input::existing("role", all, &request.id)?;
@@ -52,55 +51,41 @@ pub(super) async fn list(
         input::page(all.keys(), &request.id, (request.page_size, &request.page_token))?;
     let role =
         |id: &String| api::Role { id: id.clone(), privileges: all[id].names(), built_in: is_built_in(id) };
-    Ok(api::ListRolesResponse { roles: ids.into_iter().map(role).collect(), next_page_token })
+    Ok(ListRolesResponse { roles: ids.into_iter().map(role).collect(), next_page_token })
 }
 
-pub(super) async fn create(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::CreateRoleRequest,
-) -> Result<api::CreateRoleResponse, Error> {
-    edit(logins, Some(actor), &mut |edit| {
+pub(super) async fn create(actor: &Actor, request: CreateRoleRequest) -> Result<CreateRoleResponse, Error> {
+    edit(actor, &mut |edit| {
         let id = &request.id;
         begin(edit, actor, id, false)?;
         input::name("id", id)?;
         if id.to_ascii_uppercase().starts_with("PVE") {
-            return Err(Error::invalid_field(
-                "id",
-                "names that begin with 'PVE' are reserved for built-in roles",
-            ));
+            let message = "names that begin with 'PVE' are reserved for built-in roles";
+            return Err(Error::invalid_field("id", message));
         }
         edit.config.put_role(id, &privileges(&request.privileges)?, false);
         Ok(format!("role {id} was added"))
     })
     .await?;
-    Ok(api::CreateRoleResponse {})
+    Ok(CreateRoleResponse {})
 }
 
-pub(super) async fn update(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::UpdateRoleRequest,
-) -> Result<api::UpdateRoleResponse, Error> {
-    edit(logins, Some(actor), &mut |edit| {
+pub(super) async fn update(actor: &Actor, request: UpdateRoleRequest) -> Result<UpdateRoleResponse, Error> {
+    edit(actor, &mut |edit| {
         begin(edit, actor, &request.id, true)?;
         edit.config.put_role(&request.id, &privileges(&request.privileges)?, request.append);
         Ok(format!("role {} was updated", request.id))
     })
     .await?;
-    Ok(api::UpdateRoleResponse {})
+    Ok(UpdateRoleResponse {})
 }
 
-pub(super) async fn delete(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::DeleteRoleRequest,
-) -> Result<api::DeleteRoleResponse, Error> {
-    edit(logins, Some(actor), &mut |edit| {
+pub(super) async fn delete(actor: &Actor, request: DeleteRoleRequest) -> Result<DeleteRoleResponse, Error> {
+    edit(actor, &mut |edit| {
         begin(edit, actor, &request.id, true)?;
         edit.config.remove_role(&request.id);
         Ok(format!("role {} was removed", request.id))
     })
     .await?;
-    Ok(api::DeleteRoleResponse {})
+    Ok(DeleteRoleResponse {})
 }

@@ -1,7 +1,7 @@
 //! The user management of AccessService, behind `pvecm user` and the web UI: a user has a password and one of two roles on `/`.
 
 use quorate_formats::{
-    access::Privilege,
+    access::{AccessControl, Privilege},
     users::{ADMINISTRATOR, AUDITOR, REALM, UserLine},
 };
 use quorate_proto::{
@@ -14,7 +14,7 @@ use crate::{
     auth::{
         Role,
         accounts::{Accounts, is_past},
-        login::{Logins, role, wire},
+        login::{role, wire},
         now,
     },
     error::Error,
@@ -31,31 +31,26 @@ fn user(accounts: &Accounts, line: &UserLine) -> User {
     }
 }
 
-async fn resolve(logins: &Logins, field: &'static str, name: &str) -> Result<String, Error> {
-    logins
-        .sessions
-        .accounts()
-        .await?
-        .access
-        .resolve(name)
-        .map_err(|error| Error::invalid_field(field, error.to_string()))
+async fn resolve(actor: &Actor, field: &'static str, name: &str) -> Result<String, Error> {
+    let accounts = actor.accounts().await?;
+    accounts.access.resolve(name).map_err(|error| Error::invalid_field(field, error.to_string()))
 }
 
 /// The users in `user.cfg` that the caller may see.
-pub(crate) async fn list(logins: &Logins, actor: &Actor) -> Result<Vec<User>, Error> {
-    let accounts = logins.sessions.accounts().await?;
+pub(crate) async fn list(actor: &Actor) -> Result<Vec<User>, Error> {
+    let accounts = actor.accounts().await?;
     let visible = accounts.access.users.values().filter(|line| actor.can_view(&accounts.access, &line.name));
     Ok(visible.map(|line| user(&accounts, line)).collect())
 }
 
 /// Adds or updates a user. A new password revokes the user's sessions.
-pub(crate) async fn set(logins: &Logins, actor: &Actor, request: SetUserRequest) -> Result<User, Error> {
+pub(crate) async fn set(actor: &Actor, request: SetUserRequest) -> Result<User, Error> {
     actor.require("/", Privilege::PermissionsModify)?;
     actor.require(GROUPS, Privilege::UserModify)?;
     if !request.password.is_empty() {
         actor.require_no_token()?;
     }
-    let name = resolve(logins, "name", &request.name).await?;
+    let name = resolve(actor, "name", &request.name).await?;
     if name.rsplit('@').next() != Some(REALM) {
         let message =
             format!("cannot manage '{name}': only users of the realm '{REALM}' are supported; see 'pveum'");
@@ -63,8 +58,8 @@ pub(crate) async fn set(logins: &Logins, actor: &Actor, request: SetUserRequest)
     }
     let granted =
         role(request.role()).map(|role| if role == Role::Administrator { ADMINISTRATOR } else { AUDITOR });
-    let hash = input::hash(logins, request.password).await?;
-    let accounts = edit(logins, Some(actor), &mut |edit| {
+    let hash = input::hash(&actor.logins, request.password).await?;
+    let accounts = edit(actor, &mut |edit| {
         if !edit.access.users.contains_key(&name) {
             // An older release leaves the tokens of a removed user behind.
             edit.access.tokens_of(&name).iter().for_each(|token| edit.config.remove_token(&token.id));
@@ -73,12 +68,11 @@ pub(crate) async fn set(logins: &Logins, actor: &Actor, request: SetUserRequest)
         if hash.is_some() {
             edit.set_hash(&name, hash.as_deref());
         }
-        let label =
-            match Role::of(&quorate_formats::access::AccessControl::of(&edit.config).permissions(&name)) {
-                None => "no role",
-                Some(Role::Auditor) => "auditor",
-                Some(Role::Administrator) => "administrator",
-            };
+        let label = match Role::of(&AccessControl::of(&edit.config).permissions(&name)) {
+            None => "no role",
+            Some(Role::Auditor) => "auditor",
+            Some(Role::Administrator) => "administrator",
+        };
         Ok(format!("user {name} was updated: {label}"))
     })
     .await
@@ -87,19 +81,20 @@ pub(crate) async fn set(logins: &Logins, actor: &Actor, request: SetUserRequest)
 }
 
 /// Removes a user and revokes its sessions.
-pub(crate) async fn delete(logins: &Logins, actor: &Actor, name: &str) -> Result<(), Error> {
-    let user = resolve(logins, "name", name).await?;
-    users::delete(logins, actor, DeleteUserRequest { user }).await.map(drop)
+pub(crate) async fn delete(actor: &Actor, name: &str) -> Result<(), Error> {
+    let user = resolve(actor, "name", name).await?;
+    users::delete(actor, DeleteUserRequest { user }).await.map(drop)
 }
 
 /// Revokes all sessions of a user, or of all users if `name` is empty.
-pub(crate) async fn end_sessions(logins: &Logins, actor: &Actor, name: &str) -> Result<(), Error> {
-    let user = if name.is_empty() { String::new() } else { resolve(logins, "user", name).await? };
-    if actor.managed(&logins.sessions.accounts().await?.access, name).is_err() {
+pub(crate) async fn end_sessions(actor: &Actor, name: &str) -> Result<(), Error> {
+    let user = if name.is_empty() { String::new() } else { resolve(actor, "user", name).await? };
+    if actor.managed(&actor.accounts().await?.access, name).is_err() {
         actor.require(GROUPS, Privilege::UserModify)?;
     }
-    logins.sessions.revoke_all(&user).await.map_err(|error| error.context("cannot revoke the sessions"))?;
+    let revoked = actor.logins.sessions.revoke_all(&user).await;
+    revoked.map_err(|error| error.context("cannot revoke the sessions"))?;
     let users = if user.is_empty() { "all users" } else { &user };
-    logins.node.log(&actor.log_name(), &format!("revoked all sessions of {users}")).await;
+    actor.logins.node.log(&actor.log_name(), &format!("revoked all sessions of {users}")).await;
     Ok(())
 }

@@ -10,7 +10,7 @@ use quorate_formats::{
     settings::{REALM_SYNC, excerpt},
     syntax::property,
 };
-use quorate_proto::access::v1 as api;
+use quorate_proto::access::v1::{SyncRealmRequest, SyncRealmResponse};
 use quorate_task::Spec;
 
 use super::{
@@ -21,7 +21,6 @@ use super::{
     realms::{existing, realm_path},
 };
 use crate::{
-    auth::login::Logins,
     error::Error,
     realms::{Realm, Realms, directory::Listing, worker::Job},
 };
@@ -148,15 +147,11 @@ fn plan(mut planner: Planner<'_>, listing: &Listing, options: &Options) -> Resul
     Ok(plan)
 }
 
-pub(super) async fn run(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::SyncRealmRequest,
-) -> Result<api::SyncRealmResponse, Error> {
+pub(super) async fn run(actor: &Actor, request: SyncRealmRequest) -> Result<SyncRealmResponse, Error> {
     actor.require(&realm_path(&request.id), Privilege::RealmAllocateUser)?;
     actor.require(GROUPS, Privilege::UserModify)?;
-    let accounts = logins.sessions.accounts().await?;
-    let (realm, providers) = (existing(&accounts.realms, &request.id)?, &logins.providers);
+    let accounts = actor.accounts().await?;
+    let (realm, providers) = (existing(&accounts.realms, &request.id)?, &actor.logins.providers);
     if !realm.kind.is_directory() {
         return Err(Error::invalid_field("realm", "only realms of type ldap and ad can be synchronized"));
     }
@@ -167,10 +162,10 @@ pub(super) async fn run(
     let plan_for = |access: &AccessControl, realms: &Realms| {
         plan(Planner { access, realms, realm, plan: Plan::default() }, &listing, &options)
     };
-    let current = logins.sessions.accounts().await?;
+    let current = actor.accounts().await?;
     let mut plan = plan_for(&current.access, &current.realms)?;
     if !request.dry_run && !plan.changes.is_empty() {
-        edit(logins, Some(actor), &mut |edit| {
+        edit(actor, &mut |edit| {
             plan = plan_for(&edit.access, &edit.realms)?;
             plan.apply(edit, realm)?;
             Ok(format!("realm {} was synchronized; changes: {}", realm.name, plan.changes.len()))
@@ -179,18 +174,15 @@ pub(super) async fn run(
     }
     let spec =
         Spec::new(if request.dry_run { "auth-realm-sync-test" } else { "auth-realm-sync" }, &realm.name);
-    let (recorder, user) = (logins.recorder.clone(), actor.id().unwrap_or(quorate_task::ROOT).to_owned());
+    let (recorder, user) =
+        (actor.logins.recorder.clone(), actor.id().unwrap_or(quorate_task::ROOT).to_owned());
     // Spawned, so that a cancelled call leaves no unfinished task.
     let recorded = tokio::spawn(async move {
         let task = recorder.begin(spec, &user).await;
         // Every Active Directory has names that are skipped, and clients take a task's warnings for a failure.
         plan.warnings.iter().chain(&plan.changes).for_each(|line| task.log(line));
         task.finish(Ok(())).await;
-        api::SyncRealmResponse {
-            changes: plan.changes,
-            warnings: plan.warnings,
-            upid: task.upid().to_string(),
-        }
+        SyncRealmResponse { changes: plan.changes, warnings: plan.warnings, upid: task.upid().to_string() }
     });
     recorded.await.map_err(|error| Error::Internal(error.to_string()))
 }

@@ -5,13 +5,13 @@ use quorate_formats::{
     credentials::tokens,
     users::{TokenChange, TokenLine, UserChange, owner},
 };
-use quorate_proto::access::v1 as api;
+use quorate_proto::access::v1::{
+    self as api, CreateTokenRequest, CreateTokenResponse, DeleteTokenRequest, DeleteTokenResponse,
+    ListTokensRequest, ListTokensResponse, UpdateTokenRequest, UpdateTokenResponse,
+};
 
 use super::{Actor, edit, input};
-use crate::{
-    auth::{codes, login::Logins},
-    error::Error,
-};
+use crate::{auth::codes, error::Error};
 
 /// Maximum number of tokens per user. Creating one requires no privilege.
 const TOKENS_MAX: usize = 100;
@@ -38,41 +38,31 @@ fn change(settings: Option<api::TokenSettings>) -> Result<TokenChange, Error> {
     Ok(TokenChange { expires: input::expiry(expires)?, separates_privileges: separate_privileges, comment })
 }
 
-pub(super) async fn list(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::ListTokensRequest,
-) -> Result<api::ListTokensResponse, Error> {
-    let accounts = logins.sessions.accounts().await?;
+pub(super) async fn list(actor: &Actor, request: ListTokensRequest) -> Result<ListTokensResponse, Error> {
+    let accounts = actor.accounts().await?;
     let access = &accounts.access;
     let user = actor.visible(access, &request.user)?;
     let only = if request.name.is_empty() { String::new() } else { existing(access, &user, &request.name)? };
     let ids = access.tokens_of(&user).into_iter().map(|token| &token.id);
     let (ids, next_page_token) = input::page(ids, &only, (request.page_size, &request.page_token))?;
-    Ok(api::ListTokensResponse {
+    Ok(ListTokensResponse {
         tokens: ids.into_iter().map(|id| wire(&access.tokens[id])).collect(),
         next_page_token,
     })
 }
 
-pub(super) async fn create(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::CreateTokenRequest,
-) -> Result<api::CreateTokenResponse, Error> {
+pub(super) async fn create(actor: &Actor, request: CreateTokenRequest) -> Result<CreateTokenResponse, Error> {
     input::name("name", &request.name)?;
     let (change, secret, mut id) = (change(request.settings)?, codes::uuid(), String::new());
-    let is_upgraded = logins.node.store.status().await?.cluster_level >= tokens::HASHED_LEVEL;
+    let is_upgraded = actor.logins.node.store.status().await?.cluster_level >= tokens::HASHED_LEVEL;
     let stored = if is_upgraded { tokens::hashed(&secret) } else { secret.clone() };
-    let accounts = edit(logins, Some(actor), &mut |edit| {
+    let accounts = edit(actor, &mut |edit| {
         let user = actor.controlled(&edit.access, &request.user)?;
         id = format!("{user}!{}", request.name);
         input::unused("token", &edit.access.tokens, &id)?;
         if edit.access.tokens_of(&user).len() >= TOKENS_MAX {
-            return Err(Error::invalid_field(
-                "user",
-                format!("'{user}' already has {TOKENS_MAX} tokens; delete one"),
-            ));
+            let message = format!("'{user}' already has {TOKENS_MAX} tokens; delete one");
+            return Err(Error::invalid_field("user", message));
         }
         // root@pam may have no line yet, and a token of this name may have been removed by hand.
         edit.config.put_user(&user, &UserChange::default());
@@ -82,30 +72,22 @@ pub(super) async fn create(
         Ok(format!("API token {id} was added"))
     })
     .await?;
-    Ok(api::CreateTokenResponse { token: accounts.access.tokens.get(&id).map(wire), secret })
+    Ok(CreateTokenResponse { token: accounts.access.tokens.get(&id).map(wire), secret })
 }
 
-pub(super) async fn update(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::UpdateTokenRequest,
-) -> Result<api::UpdateTokenResponse, Error> {
+pub(super) async fn update(actor: &Actor, request: UpdateTokenRequest) -> Result<UpdateTokenResponse, Error> {
     let (change, mut id) = (change(request.settings)?, String::new());
-    let accounts = edit(logins, Some(actor), &mut |edit| {
+    let accounts = edit(actor, &mut |edit| {
         id = existing(&edit.access, &actor.controlled(&edit.access, &request.user)?, &request.name)?;
         edit.config.put_token(&id, &change);
         Ok(format!("API token {id} was updated"))
     })
     .await?;
-    Ok(api::UpdateTokenResponse { token: accounts.access.tokens.get(&id).map(wire) })
+    Ok(UpdateTokenResponse { token: accounts.access.tokens.get(&id).map(wire) })
 }
 
-pub(super) async fn delete(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::DeleteTokenRequest,
-) -> Result<api::DeleteTokenResponse, Error> {
-    edit(logins, Some(actor), &mut |edit| {
+pub(super) async fn delete(actor: &Actor, request: DeleteTokenRequest) -> Result<DeleteTokenResponse, Error> {
+    edit(actor, &mut |edit| {
         let user = actor
             .managed(&edit.access, &request.user)
             .or_else(|_| actor.controlled(&edit.access, &request.user))?;
@@ -115,5 +97,5 @@ pub(super) async fn delete(
         Ok(format!("API token {id} was removed"))
     })
     .await?;
-    Ok(api::DeleteTokenResponse {})
+    Ok(DeleteTokenResponse {})
 }

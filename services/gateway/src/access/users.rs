@@ -7,7 +7,11 @@ use quorate_formats::{
     credentials::shadow,
     users::{REALM, ROOT, UserChange, UserLine},
 };
-use quorate_proto::access::v1 as api;
+use quorate_proto::access::v1::{
+    self as api, CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse,
+    ListUsersRequest, ListUsersResponse, SetPasswordRequest, SetPasswordResponse, UpdateUserRequest,
+    UpdateUserResponse,
+};
 
 use super::{
     Actor,
@@ -16,18 +20,10 @@ use super::{
     input::{self, COMMENT_MAX, TEXT_MAX},
     tokens,
 };
-use crate::{
-    auth::{login::Logins, now},
-    error::Error,
-    realms::Kind,
-};
+use crate::{auth::now, error::Error, realms::Kind};
 
-pub(super) async fn list(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::ListUsersRequest,
-) -> Result<api::ListUsersResponse, Error> {
-    let accounts = logins.sessions.accounts().await?;
+pub(super) async fn list(actor: &Actor, request: ListUsersRequest) -> Result<ListUsersResponse, Error> {
+    let accounts = actor.accounts().await?;
     let access = &accounts.access;
     let only = if request.id.is_empty() { String::new() } else { actor.visible(access, &request.id)? };
     let root = UserLine { name: ROOT.to_owned(), enabled: true, ..UserLine::default() };
@@ -53,7 +49,7 @@ pub(super) async fn list(
             realm_type: accounts.realms.kind_of(name).map_or("", Kind::name).to_owned(),
         }
     };
-    Ok(api::ListUsersResponse { users: names.into_iter().map(user).collect(), next_page_token })
+    Ok(ListUsersResponse { users: names.into_iter().map(user).collect(), next_page_token })
 }
 
 /// Validates and writes the settings, except for the groups.
@@ -91,14 +87,10 @@ fn require_password_realm(user: &str) -> Result<(), Error> {
     shadow::name_of(user).map(drop).ok_or_else(|| Error::invalid_field("password", message))
 }
 
-pub(super) async fn create(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::CreateUserRequest,
-) -> Result<api::CreateUserResponse, Error> {
+pub(super) async fn create(actor: &Actor, request: CreateUserRequest) -> Result<CreateUserResponse, Error> {
     let settings = request.settings.unwrap_or_default();
     let groups = settings.groups.clone().unwrap_or_default().names;
-    let accounts = logins.sessions.accounts().await?;
+    let accounts = actor.accounts().await?;
     // A provider's names have fewer restrictions, and its realm can look like a mail domain.
     let of_provider = request.user.rsplit_once('@').and_then(|(name, realm)| {
         accounts.realms.get(realm).filter(|realm| !realm.kind.is_built_in())?.user(name)
@@ -109,16 +101,14 @@ pub(super) async fn create(
         actor.require(GROUPS, Privilege::UserModify)?;
     }
     if accounts.realms.kind_of(&user).is_none() {
-        return Err(Error::invalid_field(
-            "user",
-            format!("the realm of '{user}' does not exist; 'pveum realm list' shows all realms"),
-        ));
+        let message = format!("the realm of '{user}' does not exist; 'pveum realm list' shows all realms");
+        return Err(Error::invalid_field("user", message));
     }
     if !request.password.is_empty() {
         require_password_realm(&user)?;
     }
-    let hash = input::hash(logins, request.password).await?;
-    edit(logins, Some(actor), &mut |edit| {
+    let hash = input::hash(&actor.logins, request.password).await?;
+    edit(actor, &mut |edit| {
         if user == ROOT || edit.access.users.contains_key(&user) {
             return Err(Error::EntryExists { kind: "user", id: user.clone() });
         }
@@ -131,16 +121,12 @@ pub(super) async fn create(
         Ok(format!("user {user} was added"))
     })
     .await?;
-    Ok(api::CreateUserResponse {})
+    Ok(CreateUserResponse {})
 }
 
-pub(super) async fn update(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::UpdateUserRequest,
-) -> Result<api::UpdateUserResponse, Error> {
+pub(super) async fn update(actor: &Actor, request: UpdateUserRequest) -> Result<UpdateUserResponse, Error> {
     let settings = request.settings.unwrap_or_default();
-    edit(logins, Some(actor), &mut |edit| {
+    edit(actor, &mut |edit| {
         let user = actor.managed(&edit.access, &request.user)?;
         put(edit, &user, &settings)?;
         if let Some(groups) = &settings.groups {
@@ -157,36 +143,29 @@ pub(super) async fn update(
         Ok(format!("user {user} was updated"))
     })
     .await?;
-    Ok(api::UpdateUserResponse {})
+    Ok(UpdateUserResponse {})
 }
 
-pub(super) async fn delete(
-    logins: &Logins,
-    actor: &Actor,
-    request: api::DeleteUserRequest,
-) -> Result<api::DeleteUserResponse, Error> {
-    edit(logins, Some(actor), &mut |edit| {
+pub(super) async fn delete(actor: &Actor, request: DeleteUserRequest) -> Result<DeleteUserResponse, Error> {
+    edit(actor, &mut |edit| {
         let user = actor.managed(&edit.access, &request.user)?;
         actor.require_allocation(&user)?;
         if user == ROOT {
-            return Err(Error::invalid_field(
-                "user",
-                format!("{ROOT} is the built-in superuser and cannot be removed"),
-            ));
+            let message = format!("{ROOT} is the built-in superuser and cannot be removed");
+            return Err(Error::invalid_field("user", message));
         }
         edit.purge(&user);
         Ok(format!("user {user} was removed"))
     })
     .await?;
-    Ok(api::DeleteUserResponse {})
+    Ok(DeleteUserResponse {})
 }
 
 pub(super) async fn set_password(
-    logins: &Logins,
     actor: &Actor,
-    request: api::SetPasswordRequest,
-) -> Result<api::SetPasswordResponse, Error> {
-    actor.confirm(logins, &request.user, &request.current_password).await?;
+    request: SetPasswordRequest,
+) -> Result<SetPasswordResponse, Error> {
+    actor.confirm(&request.user, &request.current_password).await?;
     match (request.remove, request.password.is_empty()) {
         (false, true) => return Err(input::password_length()),
         (true, false) => {
@@ -194,8 +173,8 @@ pub(super) async fn set_password(
         }
         _ => {}
     }
-    let hash = input::hash(logins, request.password).await?;
-    edit(logins, Some(actor), &mut |edit| {
+    let hash = input::hash(&actor.logins, request.password).await?;
+    edit(actor, &mut |edit| {
         let user = actor.controlled(&edit.access, &request.user)?;
         if actor.id() != Some(user.as_str()) {
             actor.require_allocation(&user)?;
@@ -205,5 +184,5 @@ pub(super) async fn set_password(
         Ok(format!("the password of {user} was {}", if hash.is_some() { "changed" } else { "removed" }))
     })
     .await?;
-    Ok(api::SetPasswordResponse {})
+    Ok(SetPasswordResponse {})
 }

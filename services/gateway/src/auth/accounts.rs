@@ -119,12 +119,8 @@ impl Accounts {
         if !ignores_case || resolved.as_ref().is_some_and(|user| self.access.users.contains_key(user)) {
             return resolved;
         }
-        self.access
-            .users
-            .keys()
-            .find(|user| realm_of(user) == realm && user.eq_ignore_ascii_case(typed))
-            .cloned()
-            .or(resolved)
+        let is_meant = |user: &&String| realm_of(user) == realm && user.eq_ignore_ascii_case(typed);
+        self.access.users.keys().find(is_meant).cloned().or(resolved)
     }
 
     /// The password hash of a user.

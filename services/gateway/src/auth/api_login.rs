@@ -27,11 +27,8 @@ impl Logins {
     /// The ticket with which a user can only send its second factor.
     pub(super) async fn challenge(&self, user: &str) -> Result<Grant, Error> {
         let ticket = self.sessions.create(user, Role::Administrator).await?;
-        Ok((
-            Ticket { expires: now() + CHALLENGE.as_secs(), ..ticket },
-            Permissions::none(),
-            Purpose::Challenge,
-        ))
+        let ticket = Ticket { expires: now() + CHALLENGE.as_secs(), ..ticket };
+        Ok((ticket, Permissions::none(), Purpose::Challenge))
     }
 
     pub(super) async fn sign(

@@ -11,7 +11,15 @@ use quorate_formats::{
 use quorate_pki::token::{JoinToken, TokenRecord};
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo, UdsConnectInfo};
 
-use super::{Caller, accounts::Denial, members::Members, now, sessions::Sessions, ticket::Purpose};
+use super::{
+    Caller,
+    accounts::Denial,
+    login::Logins,
+    members::Members,
+    now,
+    sessions::Sessions,
+    ticket::{Purpose, Ticket},
+};
 use crate::{
     error::Error,
     proxy::remote,
@@ -41,10 +49,12 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// Local callers must be `socket_owner` or root.
+    /// Accepts the credentials that `logins` issues. Local callers must be this process's user or root.
     #[must_use]
-    pub fn new(socket_owner: u32, members: Members, store: ConfigStore, sessions: Sessions) -> Self {
-        Self { socket_owner, members, store, sessions }
+    pub fn new(logins: &Logins) -> Self {
+        let (members, sessions) = (logins.members.clone(), logins.sessions.clone());
+        let socket_owner = nix::unistd::geteuid().as_raw();
+        Self { socket_owner, members, store: logins.node.store.clone(), sessions }
     }
 
     /// The caller of a request. A request without credentials is anonymous; one with invalid credentials fails.
@@ -54,7 +64,7 @@ impl Authenticator {
     /// invalid token; UNAVAILABLE if a token or session cannot be checked now.
     pub async fn authenticate(&self, call: &Parts) -> Result<Caller, Error> {
         if let Some(socket) = call.extensions.get::<UdsConnectInfo>() {
-            let local = self.local(socket)?;
+            let local = local_user(socket.peer_cred.map(|peer| peer.uid()), self.socket_owner)?;
             return match credential(&call.headers) {
                 Some(credential) => self.holder(credential?, &call.headers).await,
                 None => Ok(local),
@@ -90,12 +100,7 @@ impl Authenticator {
     async fn user(&self, headers: &HeaderMap) -> Result<Caller, Error> {
         let Some(text) = origin::ticket(headers) else { return Ok(Caller::Anonymous) };
         let session = self.sessions.verify(text, Purpose::Session).await?;
-        Ok(session.map_or(Caller::Anonymous, |(ticket, permissions)| Caller::User {
-            name: ticket.user.clone(),
-            permissions,
-            session: Some(ticket),
-            forwarded: false,
-        }))
+        Ok(session.map_or(Caller::Anonymous, ticket_holder))
     }
 
     /// The permissions, according to this node, of a user or API token that another node has authenticated.
@@ -122,12 +127,9 @@ impl Authenticator {
                     return Err(Error::ApiTokenInvalid);
                 }
                 let name = id.to_owned();
-                match accounts.admit(id, now()) {
-                    Ok(permissions) => {
-                        Ok(Caller::User { name, permissions, session: None, forwarded: false })
-                    }
-                    Err(denial) => Err(Error::LoginDenied { user: name, denial }),
-                }
+                let denied = |denial| Error::LoginDenied { user: name.clone(), denial };
+                let permissions = accounts.admit(id, now()).map_err(denied)?;
+                Ok(Caller::User { name, permissions, session: None, forwarded: false })
             }
             Credential::Ticket(text) => {
                 let (ticket, permissions) =
@@ -138,18 +140,9 @@ impl Authenticator {
                         return Err(Error::CsrfTokenInvalid);
                     }
                 }
-                Ok(Caller::User {
-                    name: ticket.user.clone(),
-                    permissions,
-                    session: Some(ticket),
-                    forwarded: false,
-                })
+                Ok(ticket_holder((ticket, permissions)))
             }
         }
-    }
-
-    fn local(&self, socket: &UdsConnectInfo) -> Result<Caller, Error> {
-        local_user(socket.peer_cred.map(|peer| peer.uid()), self.socket_owner)
     }
 
     async fn token_holder(&self, text: &str) -> Result<Caller, Error> {
@@ -172,6 +165,11 @@ impl Authenticator {
         }
         Ok(Caller::Token(id))
     }
+}
+
+/// The caller that has presented a verified ticket.
+fn ticket_holder((ticket, permissions): (Ticket, Permissions)) -> Caller {
+    Caller::User { name: ticket.user.clone(), permissions, session: Some(ticket), forwarded: false }
 }
 
 /// Accepts the owner of the socket and root.
@@ -201,11 +199,8 @@ fn credential(headers: &HeaderMap) -> Option<Result<Credential<'_>, Error>> {
         })
     });
     let expected = "'PVEAPIToken=USER@REALM!NAME=SECRET', 'PVEAuthCookie=<ticket>' or 'Bearer <join token>'";
-    Some(
-        credential.ok_or_else(|| {
-            Error::TokenMalformed(format!("invalid authorization header: expected {expected}"))
-        }),
-    )
+    let malformed = || Error::TokenMalformed(format!("invalid authorization header: expected {expected}"));
+    Some(credential.ok_or_else(malformed))
 }
 
 #[cfg(test)]

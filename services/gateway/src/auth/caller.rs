@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tonic::transport::server::UdsConnectInfo;
 
 use super::ticket::Ticket;
+use crate::error::Error;
 
 /// The upper bound of a session, and the summary of a user's permissions that `pvecm user` and the web UI show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -99,6 +100,17 @@ impl Caller {
             Self::User { permissions, .. } => permissions.has(path, privilege),
             Self::Token(_) | Self::Anonymous => false,
         }
+    }
+
+    /// Whether the call began on this node, and so may be forwarded. A call from another node never is, so that it cannot loop.
+    pub(crate) fn originates_here(&self) -> bool {
+        matches!(self, Self::Local { .. } | Self::User { forwarded: false, .. })
+    }
+
+    /// The rejection of a call to `method` that needs a privilege which this caller lacks.
+    pub(crate) fn lacks(&self, method: &str, path: &str, privilege: impl ToString) -> Error {
+        let (method, path, privilege) = (method.to_owned(), path.to_owned(), privilege.to_string());
+        Error::PrivilegeMissing { method, path, privilege, caller: self.describe() }
     }
 
     /// A description for messages and logs; it contains no secrets.

@@ -78,12 +78,7 @@ pub(crate) fn check_privilege(caller: &Caller, method: &str) -> Result<(), Error
     if caller.has("/", Privilege::SysModify) {
         return Ok(());
     }
-    Err(Error::PrivilegeMissing {
-        method: method.to_owned(),
-        path: "/".to_owned(),
-        privilege: Privilege::SysModify.to_string(),
-        caller: caller.describe(),
-    })
+    Err(caller.lacks(method, "/", Privilege::SysModify))
 }
 
 fn decode(value: &HeaderValue) -> Result<String, Error> {

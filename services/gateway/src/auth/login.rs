@@ -162,10 +162,8 @@ impl Logins {
                 return self.renew(&ticket, &permissions).await;
             }
             None => {
-                return Err(Error::invalid_field(
-                    "proof",
-                    "a password, login link or handover ticket is required",
-                ));
+                let message = "a password, login link or handover ticket is required";
+                return Err(Error::invalid_field("proof", message));
             }
         };
         let ticket = self.begin(&user, bound, from).await?;
@@ -395,10 +393,8 @@ impl Logins {
         };
         if lifetime < Duration::from_secs(1) || lifetime > links::LIFETIME_MAX {
             let minutes = links::LIFETIME_MAX.as_secs() / 60;
-            return Err(Error::invalid_field(
-                "lifetime",
-                format!("must be from 1 second to {minutes} minutes"),
-            ));
+            let message = format!("must be from 1 second to {minutes} minutes");
+            return Err(Error::invalid_field("lifetime", message));
         }
         // Fail now rather than at the login if there is no signing key.
         self.sessions.key().await?;

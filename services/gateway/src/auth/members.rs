@@ -10,7 +10,7 @@
 use std::{collections::HashMap, sync::Arc, time::Instant};
 
 use corosync_conf::ClusterConf;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use quorate_client::{ConfigStore, File};
 use quorate_daemon::Root;
 use quorate_pki::{ca::CertificateFacts, nodes, paths, tls};
@@ -56,19 +56,15 @@ impl Members {
     /// [`Error::CertificateUnusable`], [`Error::NodeRemoved`] or [`Error::CertificateSuperseded`].
     pub async fn verify_certificate(&self, certificate: &[u8]) -> Result<NodeName, Error> {
         let began = Instant::now();
-        if let Some(name) = self.busy().get(certificate, began) {
+        if let Some(name) = self.busy.lock().get(certificate, began) {
             return Ok(name);
         }
         let checked = self.check_certificate(certificate).await;
         match &checked {
-            Ok(name) => self.busy().accepted(certificate, name, began),
-            Err(_) => self.busy().rejected(certificate),
+            Ok(name) => self.busy.lock().accepted(certificate, name, began),
+            Err(_) => self.busy.lock().rejected(certificate),
         }
         checked
-    }
-
-    fn busy(&self) -> MutexGuard<'_, BusyCallers> {
-        self.busy.lock()
     }
 
     async fn check_certificate(&self, certificate: &[u8]) -> Result<NodeName, Error> {

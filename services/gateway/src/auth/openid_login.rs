@@ -6,7 +6,9 @@
 use std::net::IpAddr;
 
 use quorate_formats::settings::excerpt;
-use quorate_proto::access::v1 as api;
+use quorate_proto::access::v1::{
+    BeginOpenIdLoginRequest, BeginOpenIdLoginResponse, FinishOpenIdLoginRequest, FinishOpenIdLoginResponse,
+};
 use serde_json::Value;
 
 use super::{
@@ -44,10 +46,10 @@ fn flow<'a>(key: &Key, state: String, redirect_url: &'a str) -> Flow<'a> {
 }
 
 pub(crate) async fn begin(
-    logins: &Logins,
     actor: &Actor,
-    request: api::BeginOpenIdLoginRequest,
-) -> Result<api::BeginOpenIdLoginResponse, Error> {
+    request: BeginOpenIdLoginRequest,
+) -> Result<BeginOpenIdLoginResponse, Error> {
+    let logins = &actor.logins;
     let accounts = logins.sessions.accounts().await?;
     let unknown = || Error::invalid_field("realm", "expected the name of a realm of type openid");
     let realm = openid_realm(&accounts, &request.realm).ok_or_else(unknown)?;
@@ -60,13 +62,10 @@ pub(crate) async fn begin(
     let flow = flow(&key, format!("{head}~{mac}"), &request.redirect_url);
     logins.attempt(&realm.name, "", actor.from)?;
     let url = async { Provider::discover(client, realm).await?.authorization_url(&flow) };
-    let url = logins
-        .providers
-        .limit(&realm.name, LOGIN_TIMEOUT, url)
-        .await
-        .map_err(|failure| failure.redacted(realm))?;
+    let url = logins.providers.limit(&realm.name, LOGIN_TIMEOUT, url).await;
+    let url = url.map_err(|failure| failure.redacted(realm))?;
     logins.succeeded(&realm.name, "", actor.from);
-    Ok(api::BeginOpenIdLoginResponse { url })
+    Ok(BeginOpenIdLoginResponse { url })
 }
 
 /// The full name of the user that the claims describe.
@@ -90,14 +89,12 @@ fn user_of(realm: &Realm, claims: &Value) -> Result<String, String> {
 /// Redeems the code, and returns the user after adding it and its groups as the realm allows.
 async fn by_code(
     logins: &Logins,
-    request: &api::FinishOpenIdLoginRequest,
+    request: &FinishOpenIdLoginRequest,
     from: Option<IpAddr>,
 ) -> Result<String, Error> {
     let [name, expiry, random, mac] = request.state.split('~').collect::<Vec<_>>()[..] else {
-        return Err(Error::invalid_field(
-            "state",
-            "expected the parameter 'state' of the provider's redirect",
-        ));
+        let message = "expected the parameter 'state' of the provider's redirect";
+        return Err(Error::invalid_field("state", message));
     };
     let (accounts, key) = (logins.sessions.accounts().await?, logins.sessions.key().await?);
     let realm = openid_realm(&accounts, name).filter(|realm| {
@@ -134,10 +131,10 @@ async fn by_code(
 }
 
 pub(crate) async fn finish(
-    logins: &Logins,
     actor: &Actor,
-    request: api::FinishOpenIdLoginRequest,
-) -> Result<api::FinishOpenIdLoginResponse, Error> {
+    request: FinishOpenIdLoginRequest,
+) -> Result<FinishOpenIdLoginResponse, Error> {
+    let logins = &actor.logins;
     let user = if request.challenge.is_empty() {
         by_code(logins, &request, actor.from).await?
     } else {
@@ -165,7 +162,7 @@ pub(crate) async fn finish(
             (ticket, permissions, Purpose::Api)
         }
     };
-    Ok(api::FinishOpenIdLoginResponse { login: Some(logins.sign(grant).await?) })
+    Ok(FinishOpenIdLoginResponse { login: Some(logins.sign(grant).await?) })
 }
 
 #[cfg(test)]

@@ -7,24 +7,22 @@ use std::sync::LazyLock;
 use sha_crypt::ShaCrypt;
 use yescrypt::{PasswordHasher as _, PasswordVerifier, Yescrypt};
 
+use crate::error::Error;
+
 /// Characters of a password. Source: what Proxmox VE accepts.
 pub const LENGTH: std::ops::RangeInclusive<usize> = 8..=64;
 
 /// Verified for an unknown user, so that timing does not reveal which users exist.
 static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash("nobody has this password").unwrap_or_default());
 
-/// The operating system provided no random bytes.
-#[derive(Debug, thiserror::Error)]
-#[error("the password cannot be hashed: {0}")]
-pub struct HashError(String);
-
 /// The hash of a new password. Takes tens of milliseconds and 16 MiB.
 ///
 /// # Errors
-/// [`HashError`].
-pub fn hash(password: &str) -> Result<String, HashError> {
+/// INTERNAL if the operating system provides no random bytes.
+pub fn hash(password: &str) -> Result<String, Error> {
     let hash = Yescrypt::default().hash_password(password.as_bytes());
-    hash.map(|hash| hash.as_str().to_owned()).map_err(|error| HashError(error.to_string()))
+    let hash = hash.map_err(|error| Error::Internal(format!("the password cannot be hashed: {error}")))?;
+    Ok(hash.as_str().to_owned())
 }
 
 /// Verifies a password. Without a usable hash the result is false, after the same amount of work.

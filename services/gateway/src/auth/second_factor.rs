@@ -11,7 +11,7 @@ use quorate_formats::{
 };
 
 use super::{codes, login::Logins, now};
-use crate::{access::edit, error::Error};
+use crate::{access::edit_unlogged, error::Error};
 
 /// Wrong TOTP codes that lock TOTP.
 const TOTP_FAILURES_MAX: u32 = 8;
@@ -87,12 +87,11 @@ impl Logins {
         let mut failures = self.failures.lock().await;
         let before = failures.get(user).copied().unwrap_or_default();
         let (mut count, mut rejection) = (before, None);
-        let written = edit(self, None, &mut |edit| {
+        let written = edit_unlogged(self, &mut |edit| {
             count = before;
             let mut factors = edit.factors(user)?;
             rejection = check(&mut factors, &mut count, response, now());
-            edit.set_factors(user, factors)?;
-            Ok(String::new())
+            edit.set_factors(user, factors)
         })
         .await;
         written.map_err(|error| error.context("cannot verify the second factor"))?;

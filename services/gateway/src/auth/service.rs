@@ -23,15 +23,7 @@ use crate::{
 
 /// The implementation of AccessService.
 #[derive(Clone)]
-pub struct Access(Arc<Logins>);
-
-impl Access {
-    /// Serves `logins`.
-    #[must_use]
-    pub fn new(logins: Arc<Logins>) -> Self {
-        Self(logins)
-    }
-}
+pub struct Access(pub Arc<Logins>);
 
 /// The address of a TLS client.
 pub(crate) fn peer<T>(request: &Request<T>) -> Option<IpAddr> {
@@ -125,7 +117,7 @@ impl AccessService for Access {
         &self,
         request: Request<EndSessionsRequest>,
     ) -> Result<Response<EndSessionsResponse>, Status> {
-        simple::end_sessions(&self.0, &Actor::of(&request, "EndSessions")?, &request.get_ref().user).await?;
+        simple::end_sessions(&Actor::of(&self.0, &request, "EndSessions")?, &request.get_ref().user).await?;
         Ok(Response::new(EndSessionsResponse {}))
     }
 
@@ -133,14 +125,13 @@ impl AccessService for Access {
         &self,
         request: Request<ListUsersRequest>,
     ) -> Result<Response<ListUsersResponse>, Status> {
-        Ok(Response::new(ListUsersResponse {
-            users: simple::list(&self.0, &Actor::of(&request, "ListUsers")?).await?,
-        }))
+        let users = simple::list(&Actor::of(&self.0, &request, "ListUsers")?).await?;
+        Ok(Response::new(ListUsersResponse { users }))
     }
 
     async fn set_user(&self, request: Request<SetUserRequest>) -> Result<Response<SetUserResponse>, Status> {
-        let actor = Actor::of(&request, "SetUser")?;
-        let user = simple::set(&self.0, &actor, request.into_inner()).await?;
+        let actor = Actor::of(&self.0, &request, "SetUser")?;
+        let user = simple::set(&actor, request.into_inner()).await?;
         Ok(Response::new(SetUserResponse { user: Some(user) }))
     }
 
@@ -148,7 +139,7 @@ impl AccessService for Access {
         &self,
         request: Request<DeleteUserRequest>,
     ) -> Result<Response<DeleteUserResponse>, Status> {
-        simple::delete(&self.0, &Actor::of(&request, "DeleteUser")?, &request.get_ref().name).await?;
+        simple::delete(&Actor::of(&self.0, &request, "DeleteUser")?, &request.get_ref().name).await?;
         Ok(Response::new(DeleteUserResponse {}))
     }
 }

@@ -30,6 +30,7 @@ use super::{
     Role,
     accounts::{Accounts, FILES, Sources},
     digest_file::DigestFile,
+    now,
     ticket::{Key, LIFETIME_MAX, Purpose, Ticket},
 };
 use crate::error::Error;
@@ -151,22 +152,18 @@ impl Sessions {
         Self { store, digest_file, cache: Arc::default() }
     }
 
-    fn cache(&self) -> parking_lot::MutexGuard<'_, Cache> {
-        self.cache.lock()
-    }
-
     /// The current files, or the last ones read while configd is unavailable.
     async fn snapshot(&self) -> Result<Arc<Snapshot>, Error> {
         if let Some(snapshot) = self.unchanged() {
             return Ok(snapshot);
         }
-        self.refresh().await.or_else(|error| self.cache().snapshot.clone().ok_or(error))
+        self.refresh().await.or_else(|error| self.cache.lock().snapshot.clone().ok_or(error))
     }
 
     /// The last snapshot, if configd's digest file shows that it is current. configd updates that file before it exposes a change.
     fn unchanged(&self) -> Option<Arc<Snapshot>> {
         let snapshot = {
-            let cache = self.cache();
+            let cache = self.cache.lock();
             cache.confirmed.filter(|confirmed| confirmed.elapsed() < DIGEST_FILE_TRUST)?;
             cache.snapshot.clone()?
         };
@@ -185,11 +182,11 @@ impl Sessions {
     async fn refresh(&self) -> Result<Arc<Snapshot>, Error> {
         let began = Instant::now();
         let current = self.current_digests().await?;
-        let known = self.cache().snapshot.clone();
+        let known = self.cache.lock().snapshot.clone();
         if let Some(known) =
             known.as_ref().filter(|known| current.as_ref().is_some_and(|it| *it == known.digests))
         {
-            self.cache().confirmed = Some(began);
+            self.cache.lock().confirmed = Some(began);
             return Ok(known.clone());
         }
         let (record, files) = tokio::try_join!(self.store.get(SESSIONS), self.files())?;
@@ -199,7 +196,7 @@ impl Sessions {
         let same = known.filter(|known| known.sources == sources).map(|known| known.accounts.clone());
         let accounts = same.unwrap_or_else(|| Arc::new(Accounts::parse(&sources)));
         let snapshot = Arc::new(Snapshot { digests, record, sources, accounts });
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         (cache.snapshot, cache.confirmed) = (Some(snapshot.clone()), Some(began));
         Ok(snapshot)
     }
@@ -228,11 +225,11 @@ impl Sessions {
     /// # Errors
     /// UNAVAILABLE if configd has not responded since this daemon started.
     pub async fn verify(&self, text: &str, purpose: Purpose) -> Result<Option<(Ticket, Permissions)>, Error> {
-        let (snapshot, now) = (self.snapshot().await?, quorate_daemon::clock::now());
+        let (snapshot, now) = (self.snapshot().await?, now());
         let Some(record) = Record::parse(&snapshot.record)? else { return Ok(None) };
         let ticket = record.key().and_then(|key| Ticket::verify(text, &key, purpose));
         let Some(ticket) = ticket.filter(|ticket| !ticket.is_expired(now)) else { return Ok(None) };
-        if record.revokes(&ticket) || self.cache().ended.contains_key(&ticket.id) {
+        if record.revokes(&ticket) || self.cache.lock().ended.contains_key(&ticket.id) {
             return Ok(None);
         }
         let permissions = match purpose {
@@ -254,7 +251,7 @@ impl Sessions {
         // Creates the record if necessary.
         self.key().await?;
         let generation = self.record().await?.map_or(0, |record| record.generation(user));
-        Ok(Ticket::new(user.to_owned(), role, generation, quorate_daemon::clock::now()))
+        Ok(Ticket::new(user.to_owned(), role, generation, now()))
     }
 
     /// The signing key. It is generated on first use, which requires a writable config store.
@@ -265,21 +262,17 @@ impl Sessions {
         if let Some(key) = self.record().await?.and_then(|record| record.key()) {
             return Ok(key);
         }
-        let record = self.update(|record| record).await?;
+        let record = self.update(|_| {}).await?;
         record.key().ok_or(Error::SessionKeyMissing)
     }
 
     /// Revokes one session, and returns whether the revocation was replicated.
     pub async fn revoke(&self, ticket: &Ticket) -> bool {
-        self.cache().ended.insert(ticket.id.clone(), ticket.expires);
-        let (id, until) = (ticket.id.clone(), ticket.began + LIFETIME_MAX.as_secs());
-        let changed = self.update(move |mut record| {
-            record.ended.insert(id.clone(), until);
-            record
-        });
-        let written = changed.await;
-        let now = quorate_daemon::clock::now();
-        self.cache().ended.retain(|_, until| *until > now);
+        self.cache.lock().ended.insert(ticket.id.clone(), ticket.expires);
+        let until = ticket.began + LIFETIME_MAX.as_secs();
+        let written = self.update(|record| _ = record.ended.insert(ticket.id.clone(), until)).await;
+        let now = now();
+        self.cache.lock().ended.retain(|_, until| *until > now);
         if let Err(error) = &written {
             tracing::warn!(
                 reason = error.to_string(),
@@ -294,23 +287,21 @@ impl Sessions {
     /// # Errors
     /// The config store's error, for example without quorum.
     pub async fn revoke_all(&self, user: &str) -> Result<(), Error> {
-        let user = if user.is_empty() { ALL_USERS } else { user }.to_owned();
-        let changed = self.update(move |mut record| {
-            *record.generations.entry(user.clone()).or_default() += 1;
-            record
-        });
-        changed.await.map(drop)
+        let user = if user.is_empty() { ALL_USERS } else { user };
+        self.update(|record| *record.generations.entry(user.to_owned()).or_default() += 1).await.map(drop)
     }
 
-    async fn update(&self, update: impl Fn(Record) -> Record) -> Result<Record, Error> {
-        let now = quorate_daemon::clock::now();
+    async fn update(&self, update: impl Fn(&mut Record)) -> Result<Record, Error> {
+        let now = now();
         let mut attempts = 0;
         loop {
             let file = self.store.get(SESSIONS).await?;
             let version = file.as_ref().map_or(0, |file| file.version);
             let present =
                 file.map_or(Ok(None), |file| Record::parse(&file.content))?.filter(|r| r.key().is_some());
-            let updated = update(present.unwrap_or_else(Record::new)).pruned(now);
+            let mut record = present.unwrap_or_else(Record::new);
+            update(&mut record);
+            let updated = record.pruned(now);
             let text = serde_json::to_string_pretty(&updated).expect("a record is plain data") + "\n";
             attempts += 1;
             match self.store.compare_and_swap(SESSIONS, text, version).await {

@@ -36,7 +36,7 @@ struct Failures {
 }
 
 /// Maps an IPv6 address to its /64, within which a host can choose addresses freely.
-fn network(address: IpAddr) -> IpAddr {
+pub(crate) fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6((u128::from(address) & !u128::from(u64::MAX)).into()),
         address @ IpAddr::V4(_) => address,

@@ -100,8 +100,7 @@ impl Key {
     /// The CSRF token of a user, `HEXTIME:MAC`.
     #[must_use]
     pub fn csrf_token(&self, user: &str, now: u64) -> String {
-        let mac = self.mac(Purpose::Csrf, &format!("{now:08X}:{user}")).finalize().into_bytes();
-        format!("{now:08X}:{}", URL_SAFE_NO_PAD.encode(mac))
+        format!("{now:08X}:{}", self.sign(Purpose::Csrf, &format!("{now:08X}:{user}")))
     }
 
     /// Whether this CSRF token was issued to the user, within the lifetime of a ticket.
@@ -110,9 +109,7 @@ impl Key {
         let Some((time, mac)) = text.split_once(':') else { return false };
         let is_recent =
             u64::from_str_radix(time, 16).is_ok_and(|time| now.saturating_sub(time) < LIFETIME.as_secs());
-        let is_signed =
-            |mac: Vec<u8>| self.mac(Purpose::Csrf, &format!("{time}:{user}")).verify_slice(&mac).is_ok();
-        is_recent && URL_SAFE_NO_PAD.decode(mac).is_ok_and(is_signed)
+        is_recent && self.is_signature(Purpose::Csrf, &format!("{time}:{user}"), mac)
     }
 
     /// The signature of a text, in base64url.
@@ -161,8 +158,7 @@ impl Ticket {
     pub fn sign(&self, key: &Key, purpose: Purpose) -> String {
         let body = serde_json::to_vec(self).expect("a ticket is plain data");
         let body = URL_SAFE_NO_PAD.encode(body);
-        let signature = URL_SAFE_NO_PAD.encode(key.mac(purpose, &body).finalize().into_bytes());
-        let signed = format!("{body}.{signature}");
+        let signed = format!("{body}.{}", key.sign(purpose, &body));
         match purpose {
             Purpose::Api => format!("PVE:{}:{:08X}::{}", self.user, self.began, STANDARD.encode(signed)),
             Purpose::Challenge => {
@@ -185,8 +181,9 @@ impl Ticket {
 
     fn verify_plain(text: &str, key: &Key, purpose: Purpose) -> Option<Self> {
         let (body, signature) = (text.len() <= TEXT_MAX).then(|| text.split_once('.'))??;
-        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        key.mac(purpose, body).verify_slice(&signature).ok()?;
+        if !key.is_signature(purpose, body, signature) {
+            return None;
+        }
         serde_json::from_slice(&URL_SAFE_NO_PAD.decode(body).ok()?).ok()
     }
 }

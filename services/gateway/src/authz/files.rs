@@ -10,7 +10,7 @@ use quorate_formats::{
     firewall::GUEST_FILE_MAX,
     users::USER_CFG,
 };
-use quorate_proto::config::v1::{TransactRequest, transact_operation::Operation};
+use quorate_proto::config::v1::{PutRequest, TransactRequest, transact_operation::Operation};
 
 use super::requirements::{Condition, Requirements, guest_path, node_path};
 
@@ -82,7 +82,11 @@ pub(super) fn write(path: &str, required: &mut Requirements) {
     });
 }
 
-pub(super) fn put(path: &str, content: &[u8], required: &mut Requirements) {
+pub(super) fn put(request: PutRequest, required: &mut Requirements) {
+    put_content(&request.path, &request.content, required);
+}
+
+fn put_content(path: &str, content: &[u8], required: &mut Requirements) {
     write(path, required);
     required.mark_store_growth();
     if matches!(Object::of(path), Object::GuestFirewall(_)) && content.len() > GUEST_FILE_MAX {
@@ -100,7 +104,7 @@ pub(super) fn rename(from: &str, to: &str, required: &mut Requirements) {
 pub(super) fn transact(request: TransactRequest, required: &mut Requirements) {
     for operation in request.operations {
         match operation.operation {
-            Some(Operation::Put(file)) => put(&file.path, &file.content, required),
+            Some(Operation::Put(file)) => put_content(&file.path, &file.content, required),
             Some(Operation::Mkdir(mkdir)) => write(&mkdir.path, required),
             Some(Operation::Delete(delete)) => write(&delete.path, required),
             Some(Operation::Rename(moved)) => rename(&moved.from, &moved.to, required),

@@ -1,4 +1,6 @@
-//! Response filters for lists and watches. Each function edits one response message, and returns whether to send it.
+//! Response filters for lists and watches. Each function edits one response message.
+//!
+//! A filter that can leave nothing of a message returns whether to send it.
 
 use quorate_formats::{
     access::{
@@ -85,13 +87,12 @@ impl Viewer {
     }
 }
 
-pub(super) fn entries(response: &mut config::ListResponse, viewer: &Viewer) -> bool {
+pub(super) fn entries(response: &mut config::ListResponse, viewer: &Viewer) {
     response.entries.retain(|entry| viewer.file(&entry.path));
-    true
 }
 
 /// A rename between a visible and a hidden path looks like a write or a deletion.
-pub(super) fn changes(response: &mut config::WatchResponse, viewer: &Viewer) -> bool {
+pub(super) fn changes(response: &mut config::WatchResponse, viewer: &Viewer) {
     response.changes.retain_mut(|change| {
         let is_old_visible = !change.old_path.is_empty() && viewer.file(&change.old_path);
         let Some(entry) = &mut change.entry else { return true };
@@ -109,80 +110,67 @@ pub(super) fn changes(response: &mut config::WatchResponse, viewer: &Viewer) -> 
         }
         true
     });
-    true
 }
 
-pub(super) fn log(response: &mut config::ReadLogResponse, viewer: &Viewer) -> bool {
+pub(super) fn log(response: &mut config::ReadLogResponse, viewer: &Viewer) {
     if !viewer.cluster() && !viewer.permissions.has("/", SysSyslog) {
         response.entries.retain(|entry| entry.user == viewer.name);
     }
-    true
 }
 
-pub(super) fn guest_index(response: &mut config::ListGuestsResponse, viewer: &Viewer) -> bool {
+pub(super) fn guest_index(response: &mut config::ListGuestsResponse, viewer: &Viewer) {
     response.guests.retain(|guest| viewer.guest(guest.vmid));
-    true
 }
 
-pub(super) fn guests(response: &mut guest::ListResponse, viewer: &Viewer) -> bool {
+pub(super) fn guests(response: &mut guest::ListResponse, viewer: &Viewer) {
     response.guests.retain(|guest| viewer.guest(guest.vmid));
-    true
 }
 
-pub(super) fn replication_jobs(response: &mut guest::ListReplicationJobsResponse, viewer: &Viewer) -> bool {
+pub(super) fn replication_jobs(response: &mut guest::ListReplicationJobsResponse, viewer: &Viewer) {
     response.jobs.retain(|job| viewer.guest(job.vmid));
-    true
 }
 
 pub(super) fn guest_event(response: &mut guest::WatchResponse, viewer: &Viewer) -> bool {
     response.status.take_if(|status| !viewer.guest(status.vmid)).is_none() || response.initial_done
 }
 
-pub(super) fn storages(response: &mut guest::ListStoragesResponse, viewer: &Viewer) -> bool {
+pub(super) fn storages(response: &mut guest::ListStoragesResponse, viewer: &Viewer) {
     response.storages.retain(|storage| viewer.storage(&storage.name));
-    true
 }
 
-pub(super) fn storage_status(response: &mut guest::GetStorageStatusResponse, viewer: &Viewer) -> bool {
+pub(super) fn storage_status(response: &mut guest::GetStorageStatusResponse, viewer: &Viewer) {
     for node in &mut response.nodes {
         node.storages.retain(|storage| viewer.storage(&storage.name));
         node.disabled.retain(|name| viewer.storage(name));
     }
-    true
 }
 
-pub(super) fn storage_config(response: &mut guest::GetStorageConfigResponse, viewer: &Viewer) -> bool {
+pub(super) fn storage_config(response: &mut guest::GetStorageConfigResponse, viewer: &Viewer) {
     response.storages.retain(|storage| viewer.storage(&storage.name));
-    true
 }
 
-pub(super) fn volumes(response: &mut guest::ListVolumesResponse, viewer: &Viewer) -> bool {
+pub(super) fn volumes(response: &mut guest::ListVolumesResponse, viewer: &Viewer) {
     response.volumes.retain(|volume| viewer.volume(&volume.volume_id, volume.vmid));
-    true
 }
 
-pub(super) fn contents(response: &mut guest::ListContentResponse, viewer: &Viewer) -> bool {
+pub(super) fn contents(response: &mut guest::ListContentResponse, viewer: &Viewer) {
     response.contents.retain(|content| viewer.volume(&content.volume_id, content.vmid));
-    true
 }
 
-pub(super) fn marked_archives(response: &mut guest::PlanPruneResponse, viewer: &Viewer) -> bool {
+pub(super) fn marked_archives(response: &mut guest::PlanPruneResponse, viewer: &Viewer) {
     response.archives.retain(|archive| viewer.volume(&archive.volume_id, archive.vmid));
-    true
 }
 
-pub(super) fn archives(response: &mut guest::ListArchivesResponse, viewer: &Viewer) -> bool {
+pub(super) fn archives(response: &mut guest::ListArchivesResponse, viewer: &Viewer) {
     response.archives.retain(|archive| viewer.volume(&archive.volume_id, archive.vmid));
-    true
 }
 
-pub(super) fn migrations(response: &mut migration::ListResponse, viewer: &Viewer) -> bool {
+pub(super) fn migrations(response: &mut migration::ListResponse, viewer: &Viewer) {
     response.migrations.retain(|migration| viewer.guest(migration.vmid));
-    true
 }
 
 /// A reason may name the guests that share a rule with its resource. `Sys.Audit` on `/` shows all resources and rules anyway.
-pub(super) fn ha_status(response: &mut ha::GetStatusResponse, viewer: &Viewer) -> bool {
+pub(super) fn ha_status(response: &mut ha::GetStatusResponse, viewer: &Viewer) {
     response.services.retain(|service| viewer.ha_resource(&service.sid));
     if !viewer.cluster() {
         const HIDDEN: &str = "the cause involves a guest that you may not audit";
@@ -194,32 +182,27 @@ pub(super) fn ha_status(response: &mut ha::GetStatusResponse, viewer: &Viewer) -
         }
         *response = ha::GetStatusResponse { services, quorate: response.quorate, ..Default::default() };
     }
-    true
 }
 
-pub(super) fn ha_command(response: &mut ha::CommandResponse, viewer: &Viewer) -> bool {
+pub(super) fn ha_command(response: &mut ha::CommandResponse, viewer: &Viewer) {
     response.unplaced.retain(|unplaced| {
         unplaced.guest.as_ref().is_some_and(|guest| viewer.guest(guest.vmid))
             && viewer.named_guests(&unplaced.reason)
     });
-    true
 }
 
 /// The difference between two checksums of the config store would confirm a guess of a secret that was written in between.
-pub(super) fn node_facts(response: &mut gateway::ExamineNodeResponse, _: &Viewer) -> bool {
+pub(super) fn node_facts(response: &mut gateway::ExamineNodeResponse, _: &Viewer) {
     response.facts.iter_mut().for_each(|facts| facts.tree_checksum.clear());
-    true
 }
 
 /// See [`node_facts`].
-pub(super) fn cluster_facts(response: &mut gateway::ExamineClusterResponse, _: &Viewer) -> bool {
+pub(super) fn cluster_facts(response: &mut gateway::ExamineClusterResponse, _: &Viewer) {
     response.nodes.iter_mut().for_each(|facts| facts.tree_checksum.clear());
-    true
 }
 
-pub(super) fn ha_resources(response: &mut ha::ListResourcesResponse, viewer: &Viewer) -> bool {
+pub(super) fn ha_resources(response: &mut ha::ListResourcesResponse, viewer: &Viewer) {
     response.resources.retain(|resource| viewer.ha_resource(&resource.sid));
-    true
 }
 
 pub(super) fn tasks(response: &mut task::WatchTasksResponse, viewer: &Viewer) -> bool {
@@ -238,7 +221,7 @@ pub(super) fn tasks(response: &mut task::WatchTasksResponse, viewer: &Viewer) ->
 }
 
 /// A bridge is shown if the caller may use it, or one of its VLANs.
-pub(super) fn bridges(response: &mut usage::ListBridgesResponse, viewer: &Viewer) -> bool {
+pub(super) fn bridges(response: &mut usage::ListBridgesResponse, viewer: &Viewer) {
     let permissions = &viewer.permissions;
     let paths = permissions.paths();
     response.bridges.retain(|bridge| {
@@ -247,7 +230,6 @@ pub(super) fn bridges(response: &mut usage::ListBridgesResponse, viewer: &Viewer
         let may_use = |path: &str| permissions.has(path, SdnUse) || permissions.has(path, SdnAudit);
         may_use(&path) || paths.iter().copied().filter(is_vlan).any(may_use)
     });
-    true
 }
 
 fn guest_resources(guests: &mut Vec<usage::GuestResource>, viewer: &Viewer) {
@@ -264,17 +246,16 @@ fn node_resources(nodes: &mut [usage::NodeResource], viewer: &Viewer) {
     }
 }
 
-pub(super) fn resources(response: &mut usage::ListResourcesResponse, viewer: &Viewer) -> bool {
+pub(super) fn resources(response: &mut usage::ListResourcesResponse, viewer: &Viewer) {
     guest_resources(&mut response.guests, viewer);
     node_resources(&mut response.nodes, viewer);
     response.storages.retain(|storage| viewer.storage(&storage.name));
     response.pools.retain(|pool| viewer.pool(&pool.name));
-    true
 }
 
 /// A message that is left empty serves as a heartbeat. After a change of permissions, guestd sends a snapshot that adds or
 /// removes the affected entries.
-pub(super) fn resource_changes(response: &mut usage::WatchResourcesResponse, viewer: &Viewer) -> bool {
+pub(super) fn resource_changes(response: &mut usage::WatchResourcesResponse, viewer: &Viewer) {
     guest_resources(&mut response.guests, viewer);
     node_resources(&mut response.nodes, viewer);
     response.storages.retain(|storage| viewer.storage(&storage.name));
@@ -282,7 +263,6 @@ pub(super) fn resource_changes(response: &mut usage::WatchResourcesResponse, vie
     response.removed_guests.retain(|vmid| viewer.guest(*vmid));
     response.removed_storages.retain(|storage| viewer.storage(&storage.name));
     response.removed_pools.retain(|pool| viewer.pool(pool));
-    true
 }
 
 #[cfg(test)]
@@ -313,7 +293,7 @@ mod tests {
         };
         let viewer =
             viewer("acl:1:/vms/100,/vms/101:al@pve:PVEVMUser:\nacl:1:/storage/a:al@pve:PVEDatastoreUser:\n");
-        assert!(resource_changes(&mut message, &viewer));
+        resource_changes(&mut message, &viewer);
         let expected = usage::WatchResourcesResponse {
             guests: vec![guest(100, "")],
             nodes: vec![node(None)],
@@ -333,7 +313,7 @@ mod tests {
         };
         let all = [(100, "no memory"), (200, "no memory"), (101, "a rule keeps it apart from guest 200")];
         let mut response = ha::CommandResponse { unplaced: all.map(unplaced).into(), ..Default::default() };
-        assert!(ha_command(&mut response, &viewer("acl:1:/vms/100,/vms/101:al@pve:PVEVMUser:\n")));
+        ha_command(&mut response, &viewer("acl:1:/vms/100,/vms/101:al@pve:PVEVMUser:\n"));
         assert_eq!(response.unplaced, [unplaced(all[0])]);
     }
 

@@ -3,8 +3,8 @@
 use quorate_formats::{
     access::Privilege::{
         self, DatastoreAllocate, PoolAllocate, SysConsole, VmAllocate, VmAudit, VmBackup, VmClone,
-        VmConfigDisk, VmGuestAgentAudit, VmGuestAgentFileRead, VmGuestAgentFileSystemMgmt,
-        VmGuestAgentFileWrite, VmGuestAgentUnrestricted, VmMigrate, VmPowerMgmt,
+        VmConfigDisk, VmConfigOptions, VmConsole, VmGuestAgentAudit, VmGuestAgentFileRead,
+        VmGuestAgentFileSystemMgmt, VmGuestAgentFileWrite, VmGuestAgentUnrestricted, VmMigrate, VmPowerMgmt,
     },
     guest::{VmConfig, container::ROOTFS, network, references, volume},
     syntax::property,
@@ -22,24 +22,69 @@ use super::{
 const DEFAULT_STORAGE: &str = "local";
 
 /// Requires the privileges for a power operation. `is_overriding`: the request ignores a lock, or claims to come from HA.
-pub(super) fn power(vmid: u32, is_overriding: bool, required: &mut Requirements) {
+fn power(vmid: u32, is_overriding: bool, required: &mut Requirements) {
     required.guest(vmid, &[VmPowerMgmt]);
     required.if_overriding(is_overriding);
 }
 
 /// Requires the same privilege as `HaService` if the request implies a call to that service.
-pub(super) fn if_changing_ha(changes_ha: bool, required: &mut Requirements) {
+fn if_changing_ha(changes_ha: bool, required: &mut Requirements) {
     if changes_ha {
         required.on("/", &[SysConsole]);
     }
 }
 
 /// Requires the privileges to start or stop the listed guests, or all guests of the node.
-pub(super) fn power_all(vmids: &[u32], required: &mut Requirements) {
+fn power_all(vmids: &[u32], required: &mut Requirements) {
     if vmids.is_empty() {
         required.node_guests(required.node.clone(), &[], &[VmPowerMgmt]);
     }
     vmids.iter().for_each(|vmid| required.guest(*vmid, &[VmPowerMgmt]));
+}
+
+pub(super) fn start(request: api::StartRequest, required: &mut Requirements) {
+    power(request.vmid, request.skip_lock || request.for_ha || !request.node_is_off.is_empty(), required);
+    if_changing_ha(request.queue_for_ha, required);
+}
+
+pub(super) fn shut_down(request: api::ShutdownRequest, required: &mut Requirements) {
+    power(request.vmid, request.skip_lock || request.for_ha, required);
+    if_changing_ha(request.queue_for_ha, required);
+}
+
+pub(super) fn stop(request: api::StopRequest, required: &mut Requirements) {
+    power(request.vmid, request.skip_lock || request.for_ha, required);
+    if_changing_ha(request.queue_for_ha, required);
+}
+
+pub(super) fn reset(request: api::ResetRequest, required: &mut Requirements) {
+    power(request.vmid, request.skip_lock, required);
+}
+
+pub(super) fn suspend(request: api::SuspendGuestRequest, required: &mut Requirements) {
+    power(request.vmid, request.skip_lock, required);
+}
+
+pub(super) fn resume(request: api::ResumeGuestRequest, required: &mut Requirements) {
+    power(request.vmid, request.skip_lock, required);
+}
+
+pub(super) fn start_all(request: api::StartAllRequest, required: &mut Requirements) {
+    power_all(&request.vmids, required);
+}
+
+pub(super) fn stop_all(request: api::StopAllRequest, required: &mut Requirements) {
+    power_all(&request.vmids, required);
+}
+
+pub(super) fn unlock(request: api::UnlockRequest, required: &mut Requirements) {
+    required.guest(request.vmid, &[VmConfigOptions]);
+    required.if_overriding(true);
+}
+
+pub(super) fn send_key(request: api::SendKeyRequest, required: &mut Requirements) {
+    required.guest(request.vmid, &[VmConsole]);
+    required.if_overriding(request.skip_lock);
 }
 
 pub(super) fn features(request: api::GetFeaturesRequest, required: &mut Requirements) {

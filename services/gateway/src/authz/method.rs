@@ -1,20 +1,23 @@
 //! The requirement of one method, and the constructors that the table uses.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use prost::{DecodeError, Message};
 use quorate_formats::access::Privilege;
 
 use super::{
-    Requirements, Rule,
+    Requirements, Rule, files,
     filters::Viewer,
     requirements::{guest_path, node_path, storage_path},
 };
 use crate::{auth::Caller, error::Error};
 
-type Check = Box<dyn Fn(Bytes, &mut Requirements) -> Result<(), DecodeError> + Send + Sync>;
-type Filter = Box<dyn Fn(Bytes, &Viewer) -> Result<Option<Vec<u8>>, DecodeError> + Send + Sync>;
+type Check = Arc<dyn Fn(Bytes, &mut Requirements) -> Result<(), DecodeError> + Send + Sync>;
+type Filter = Arc<dyn Fn(Bytes, &Viewer) -> Result<Option<Vec<u8>>, DecodeError> + Send + Sync>;
 
 /// The authorization policy of a method.
+#[derive(Clone)]
 pub struct Method {
     /// The kind of credentials.
     pub rule: Rule,
@@ -41,9 +44,12 @@ struct StorageRequest {
     storage: String,
 }
 
+fn names(privileges: &[Privilege]) -> Vec<String> {
+    privileges.iter().map(|privilege| format!("`{privilege}`")).collect()
+}
+
 fn text(privileges: &[Privilege], object: &str) -> String {
-    let names: Vec<String> = privileges.iter().map(|privilege| format!("`{privilege}`")).collect();
-    format!("{} on {object}", names.join(" or "))
+    format!("{} on {object}", names(privileges).join(" or "))
 }
 
 /// A method that is not for users and API tokens, or needs no credentials.
@@ -65,16 +71,29 @@ pub(super) fn open(rule: Rule, requirement: &str) -> Method {
 
 /// A method that needs one of `privileges` on `/`.
 pub(super) fn cluster(rule: Rule, privileges: &'static [Privilege]) -> Method {
-    let check: Check = Box::new(move |_, required| {
+    let check: Check = Arc::new(move |_, required| {
         required.on("/", privileges);
         Ok(())
     });
     Method { check: Some(check), ..open(rule, &text(privileges, "`/`")) }
 }
 
+/// A method that needs all of `privileges` on `/`. A rejection names the first one that is missing.
+pub(super) fn cluster_all(rule: Rule, privileges: &'static [Privilege]) -> Method {
+    by_request(rule, &format!("{} on `/`", names(privileges).join(" and ")), move |(): (), required| {
+        privileges.iter().for_each(|privilege| required.on("/", std::slice::from_ref(privilege)));
+    })
+}
+
+/// A method that needs one of `privileges` on a fixed ACL path.
+pub(super) fn on_path(rule: Rule, path: &'static str, privileges: &'static [Privilege]) -> Method {
+    let requirement = text(privileges, &format!("`{path}`"));
+    by_request(rule, &requirement, move |(): (), required| required.on(path, privileges))
+}
+
 /// A method that needs one of `privileges` on the node that serves it.
 pub(super) fn node(rule: Rule, privileges: &'static [Privilege]) -> Method {
-    let check: Check = Box::new(move |_, required| {
+    let check: Check = Arc::new(move |_, required| {
         required.on(node_path(&required.node), privileges);
         Ok(())
     });
@@ -95,6 +114,17 @@ pub(super) fn storage(rule: Rule, privileges: &'static [Privilege]) -> Method {
     })
 }
 
+/// A method that reads the path of the config store that its request names.
+pub(super) fn read_file<M: Message + Default + 'static>(path: fn(M) -> String) -> Method {
+    let requirement = "[read access](security.md#files) to the path";
+    by_request(Rule::Read, requirement, move |request, required| files::read(&path(request), required))
+}
+
+/// A method that changes the path of the config store that its request names, without adding content.
+pub(super) fn write_file<M: Message + Default + 'static>(requirement: &str, path: fn(M) -> String) -> Method {
+    by_request(Rule::Manage, requirement, move |request, required| files::write(&path(request), required))
+}
+
 /// A method whose requirements depend on its request, or on the first message of its request stream.
 pub(super) fn by_request<M: Message + Default + 'static>(
     rule: Rule,
@@ -102,13 +132,21 @@ pub(super) fn by_request<M: Message + Default + 'static>(
     add: impl Fn(M, &mut Requirements) + Send + Sync + 'static,
 ) -> Method {
     let check: Check =
-        Box::new(move |bytes, required| M::decode(bytes).map(|request| add(request, required)));
+        Arc::new(move |bytes, required| M::decode(bytes).map(|request| add(request, required)));
     Method { reads_request: true, check: Some(check), ..open(rule, requirement) }
 }
 
 /// A list or watch that is open to every user, and filtered; see [`Method::with_filter`].
-pub(super) fn list<M: Message + Default + 'static>(shown: &str, keep: fn(&mut M, &Viewer) -> bool) -> Method {
-    only(Rule::Read).with_filter(shown, keep)
+pub(super) fn list<M: Message + Default + 'static>(shown: &str, hide: fn(&mut M, &Viewer)) -> Method {
+    only(Rule::Read).with_filter(shown, hide)
+}
+
+/// Like [`list`], for a watch that must not send a message with nothing left in it: `keep` returns false to drop it.
+pub(super) fn watch<M: Message + Default + 'static>(
+    shown: &str,
+    keep: fn(&mut M, &Viewer) -> bool,
+) -> Method {
+    only(Rule::Read).with_dropping_filter(shown, keep)
 }
 
 impl Method {
@@ -117,15 +155,26 @@ impl Method {
         Self { takes_root_password: true, ..self }
     }
 
-    /// Filters each response message: `keep` removes what the caller may not see, and returns false to drop the message.
+    /// Filters each response message: `hide` removes what the caller may not see.
     pub(super) fn with_filter<M: Message + Default + 'static>(
+        self,
+        shown: &str,
+        hide: fn(&mut M, &Viewer),
+    ) -> Self {
+        self.with_dropping_filter(shown, move |message: &mut M, viewer: &Viewer| {
+            hide(message, viewer);
+            true
+        })
+    }
+
+    fn with_dropping_filter<M: Message + Default + 'static>(
         mut self,
         shown: &str,
-        keep: fn(&mut M, &Viewer) -> bool,
+        keep: impl Fn(&mut M, &Viewer) -> bool + Send + Sync + 'static,
     ) -> Self {
         let separator = if self.requirement.is_empty() { "" } else { "; " };
         self.requirement = format!("{}{separator}shows {shown}", self.requirement);
-        self.filter = Some(Box::new(move |bytes, viewer| {
+        self.filter = Some(Arc::new(move |bytes, viewer| {
             let mut message = M::decode(bytes)?;
             Ok(keep(&mut message, viewer).then(|| message.encode_to_vec()))
         }));

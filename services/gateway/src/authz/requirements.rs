@@ -239,8 +239,7 @@ impl Requirements {
             return Ok(());
         };
         let (path, privilege) = condition.describe();
-        let error =
-            Error::PrivilegeMissing { method: method.to_owned(), path, privilege, caller: caller.describe() };
+        let error = caller.lacks(method, &path, privilege);
         Err(if let Condition::Override(cause) = condition { error.context(cause) } else { error })
     }
 }

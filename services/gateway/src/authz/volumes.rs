@@ -38,7 +38,7 @@ pub(super) fn visibility(volume_id: &str, owner: u32) -> Condition {
 }
 
 /// Requires the privileges to read a volume's metadata.
-pub(super) fn inspect(volume_id: &str, required: &mut Requirements) {
+fn inspect(volume_id: &str, required: &mut Requirements) {
     required.on(storage_path_of(volume_id), USE_STORAGE);
     if let Some(owner) = archive_owner(volume_id).or_else(|| disk_owner(volume_id)) {
         required.add(visibility(volume_id, owner));
@@ -61,10 +61,26 @@ pub(super) fn read(volume_id: &str, required: &mut Requirements) {
 
 /// Requires the privileges to restore or delete an archive. Any other volume is reserved for the storage's administrator.
 pub(super) fn archive(volume_id: &str, required: &mut Requirements) {
-    let storage = storage_path_of(volume_id);
-    let Some(owner) = archive_owner(volume_id) else { return required.on(storage, &[DatastoreAllocate]) };
+    archives(storage_path_of(volume_id), archive_owner(volume_id), required);
+}
+
+/// Requires the privileges for the archives of one guest on the storage with this ACL path, or for those of any guest.
+fn archives(storage: String, owner: Option<u32>, required: &mut Requirements) {
+    let Some(owner) = owner else { return required.on(storage, &[DatastoreAllocate]) };
     required.on(storage.clone(), &[DatastoreAllocateSpace, DatastoreAllocate]);
     required.add(Condition::on(guest_path(owner), &[VmBackup]).or(storage, &[DatastoreAllocate]));
+}
+
+pub(super) fn get_volume(request: api::GetVolumeRequest, required: &mut Requirements) {
+    inspect(&request.volume_id, required);
+}
+
+pub(super) fn get_content(request: api::GetContentRequest, required: &mut Requirements) {
+    inspect(&request.volume_id, required);
+}
+
+pub(super) fn update_content(request: api::UpdateContentRequest, required: &mut Requirements) {
+    archive(&request.volume_id, required);
 }
 
 pub(super) fn archive_config(request: api::GetArchiveConfigRequest, required: &mut Requirements) {
@@ -78,12 +94,7 @@ pub(super) fn plan_prune(request: api::PlanPruneRequest, required: &mut Requirem
 /// Requires the same privileges as deleting each of the archives.
 pub(super) fn prune(request: api::PruneArchivesRequest, required: &mut Requirements) {
     let options = request.options.unwrap_or_default();
-    let storage = storage_path(&options.storage);
-    if options.vmid == 0 {
-        return required.on(storage, &[DatastoreAllocate]);
-    }
-    required.on(storage.clone(), &[DatastoreAllocateSpace, DatastoreAllocate]);
-    required.add(Condition::on(guest_path(options.vmid), &[VmBackup]).or(storage, &[DatastoreAllocate]));
+    archives(storage_path(&options.storage), (options.vmid != 0).then_some(options.vmid), required);
 }
 
 pub(super) fn delete(request: api::DeleteContentRequest, required: &mut Requirements) {

@@ -52,43 +52,35 @@ pub fn merge(parts: &[Part<'_>], scraped_at: SystemTime) -> String {
 }
 
 fn add<'a>(families: &mut Vec<Family<'a>>, part: &Part<'a>) {
-    let mut current = None;
-    let mut fresh = false;
+    let mut current: Option<usize> = None;
+    // Only the part that adds a family supplies its metadata.
+    let mut is_new = false;
     for line in part.text.unwrap_or_default().lines().filter(|line| !line.is_empty()) {
-        if let Some(described) = described(line) {
-            let Some(name) = described else { continue };
-            if current.is_none_or(|at: usize| families[at].name != name) {
-                (current, fresh) = find(families, name);
-            }
-            if fresh && let Some(at) = current {
-                families[at].description.push(line);
-            }
-            continue;
+        let is_sample = !line.starts_with('#');
+        let name = if is_sample { line.split(['{', ' ']).next() } else { described(line) };
+        let Some(name) = name else { continue };
+        let belongs_to = |family: &str| if is_sample { name.starts_with(family) } else { name == family };
+        if current.is_none_or(|at| !belongs_to(families[at].name)) {
+            current = families.iter().position(|family| family.name == name);
+            is_new = current.is_none();
         }
-        let name = &line[..line.find(['{', ' ']).unwrap_or(line.len())];
-        if current.is_none_or(|at| !name.starts_with(families[at].name)) {
-            (current, fresh) = find(families, name);
-        }
-        if let Some(at) = current {
+        let at = *current.get_or_insert_with(|| {
+            families.push(Family { name, description: Vec::new(), samples: Vec::new() });
+            families.len() - 1
+        });
+        if is_sample {
             families[at].samples.push(labelled(line, name, part.daemon));
+        } else if is_new {
+            families[at].description.push(line);
         }
     }
 }
 
-/// The family that a metadata line describes. `None` for a sample, `Some(None)` for another comment such as `# EOF`.
-fn described(line: &str) -> Option<Option<&str>> {
+/// The family that a metadata line describes; `None` for another comment, such as `# EOF`.
+fn described(line: &str) -> Option<&str> {
     let mut words = line.strip_prefix('#')?.split_ascii_whitespace();
-    let about = matches!(words.next(), Some("HELP" | "TYPE" | "UNIT"));
-    Some(words.next().filter(|_| about))
-}
-
-/// The family's index, and whether it was just added.
-fn find<'a>(families: &mut Vec<Family<'a>>, name: &'a str) -> (Option<usize>, bool) {
-    if let Some(at) = families.iter().position(|family| family.name == name) {
-        return (Some(at), false);
-    }
-    families.push(Family { name, description: Vec::new(), samples: Vec::new() });
-    (Some(families.len() - 1), true)
+    let is_metadata = matches!(words.next(), Some("HELP" | "TYPE" | "UNIT"));
+    words.next().filter(|_| is_metadata)
 }
 
 fn labelled(line: &str, name: &str, daemon: &str) -> String {

@@ -50,14 +50,8 @@ pub async fn watch(daemons: Daemons, metrics: Metrics, shutdown: CancellationTok
 
 /// Empty while no non-member sends, which spares the config store a listing.
 async fn removed_nodes(daemons: &Daemons) -> Result<Vec<RemovedNode>, Status> {
-    if daemons
-        .membership()
-        .get_status(deadline(GetStatusRequest {}, DEADLINE))
-        .await?
-        .get_ref()
-        .strangers
-        .is_empty()
-    {
+    let status = daemons.membership().get_status(deadline(GetStatusRequest {}, DEADLINE)).await?;
+    if status.get_ref().strangers.is_empty() {
         return Ok(Vec::new());
     }
     let mut clusterd = ClusterServiceClient::new(daemons.channel("clusterd"));

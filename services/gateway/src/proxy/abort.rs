@@ -73,12 +73,12 @@ impl Abort {
 
     /// A request body that fails on abort, so that the daemon never takes a cut-off request for a complete one.
     pub fn request(&self, body: Body, watchdog: Option<Watchdog>) -> Body {
-        Body::new(self.wrap(body, None, watchdog, None))
+        self.wrap(body, None, watchdog, None)
     }
 
     /// A response body that ends with the status of the abort. It holds `running` until it is dropped.
     pub fn response(&self, body: Body, watchdog: Option<Watchdog>, running: Option<RunningCall>) -> Body {
-        Body::new(self.wrap(body, Some(MessageBoundary::default()), watchdog, running))
+        self.wrap(body, Some(MessageBoundary::default()), watchdog, running)
     }
 
     fn wrap(
@@ -87,16 +87,9 @@ impl Abort {
         response: Option<MessageBoundary>,
         watchdog: Option<Watchdog>,
         running: Option<RunningCall>,
-    ) -> AbortableBody {
-        let aborted = Box::pin(self.signal.clone().cancelled_owned());
-        AbortableBody {
-            inner: Some(body),
-            abort: self.clone(),
-            aborted,
-            response,
-            watchdog,
-            _running: running,
-        }
+    ) -> Body {
+        let (abort, aborted) = (self.clone(), Box::pin(self.signal.clone().cancelled_owned()));
+        Body::new(AbortableBody { inner: Some(body), abort, aborted, response, watchdog, _running: running })
     }
 }
 

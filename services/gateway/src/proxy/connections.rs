@@ -9,12 +9,7 @@
 //! A full pool never rejects: it evicts from its largest group, idle and old connections first. So the port always accepts, and
 //! the client that holds the most connections loses one to make room.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv6Addr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -26,10 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::limits::{
     ANONYMOUS_CALLS, ANONYMOUS_PER_ADDRESS, Limits, VERIFICATIONS, VERIFICATIONS_PER_ADDRESS,
 };
-use crate::error::Error;
-
-/// Bits of an IPv6 address that a host chooses freely.
-const HOST_BITS: u32 = 64;
+use crate::{auth::throttle::network, error::Error};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Class {
@@ -88,14 +80,6 @@ pub struct RunningCall(Arc<Connection>);
 /// A credential check in progress.
 pub struct Verification(Arc<Connection>);
 
-/// Addresses that one host may have count as one.
-fn host(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> HOST_BITS << HOST_BITS).into(),
-        address => address,
-    }
-}
-
 impl Connections {
     /// Empty pools.
     #[must_use]
@@ -108,7 +92,7 @@ impl Connections {
     pub fn accept(&self, address: IpAddr) -> Slot {
         let connection = Arc::new(Connection {
             all: self.clone(),
-            address: host(address),
+            address: network(address),
             evicted: CancellationToken::new(),
             anonymous_calls: Semaphore::new(ANONYMOUS_CALLS),
             usage: Mutex::new(Usage { place: None, has_request: false, running: 0, last: Instant::now() }),
@@ -421,7 +405,7 @@ mod tests {
 
     #[test]
     fn an_ipv6_network_is_one_host() {
-        let host = |text: &str| host(text.parse().unwrap());
+        let host = |text: &str| network(text.parse().unwrap());
         assert_eq!(host("2001:db8::1"), host("2001:db8::ffff:1"));
         assert_ne!(host("2001:db8:0:1::1"), host("2001:db8::1"));
         assert_eq!(host("::ffff:192.0.2.7"), host("192.0.2.7"));

@@ -19,9 +19,8 @@ use quorate_types::NodeName;
 use super::{
     daemons::Daemons,
     framing::{PREFIX, message_length},
-    remote::Peers,
 };
-use crate::auth::Caller;
+use crate::{auth::Caller, node::LocalNode};
 
 /// Without a response from quorumd in this time, a call is forwarded to the owner.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,25 +33,20 @@ const FIELD_1: u8 = 0x08;
 /// excluded, because it would loop while two replicas disagree about the owner.
 #[must_use]
 pub fn applies_to((service, method): (&str, &str), caller: &Caller) -> bool {
-    let originates_here = matches!(caller, Caller::Local { .. } | Caller::User { forwarded: false, .. });
-    originates_here && targets_existing_guest(service, method)
+    caller.originates_here() && targets_existing_guest(service, method)
 }
 
 /// The guest's owner, if that is another node, and the request. The calls that edit or recover the guest of an offline node
 /// stay here, with a header that indicates this.
-pub async fn owner(
-    peers: &Peers,
-    daemons: &Daemons,
-    request: Request<AxumBody>,
-) -> (Option<NodeName>, Request<AxumBody>) {
+pub async fn owner(node: &LocalNode, request: Request<AxumBody>) -> (Option<NodeName>, Request<AxumBody>) {
     let (mut parts, body) = request.into_parts();
     let (vmid, body) = peek_vmid(body).await;
-    let owner = if vmid == 0 { None } else { owner_of(daemons, vmid).await };
-    let mut owner = owner.filter(|name| name != peers.own());
+    let owner = if vmid == 0 { None } else { owner_of(&node.daemons, vmid).await };
+    let mut owner = owner.filter(|name| *name != node.name);
     let method = parts.uri.path().strip_prefix("/quorate.guest.v1.GuestService/");
     if matches!(method, Some("GetConfig" | "SetConfig" | "Start"))
         && let Some(name) = &owner
-        && is_offline(daemons, name).await
+        && is_offline(&node.daemons, name).await
     {
         parts.headers.insert(OWNER_OFFLINE_HEADER, HeaderValue::from_static("1"));
         owner = None;

@@ -70,10 +70,11 @@ impl NodeHealth {
         });
         changes(merged).boxed()
     }
+}
 
-    fn watch_own(&self) -> BoxStream<'static, ServingStatus> {
-        stream::once(std::future::ready(self.own())).chain(stream::pending()).boxed()
-    }
+/// A watch whose status never changes.
+fn constant(status: ServingStatus) -> BoxStream<'static, ServingStatus> {
+    stream::iter([status]).chain(stream::pending()).boxed()
 }
 
 fn serving(serving: bool) -> ServingStatus {
@@ -87,11 +88,7 @@ fn response(status: ServingStatus) -> HealthCheckResponse {
 /// Drops consecutive duplicates.
 fn changes(statuses: impl Stream<Item = ServingStatus>) -> impl Stream<Item = ServingStatus> {
     let mut last = None;
-    statuses.filter(move |status| {
-        let changed = last != Some(*status);
-        last = Some(*status);
-        std::future::ready(changed)
-    })
+    statuses.filter(move |status| std::future::ready(last.replace(*status) != Some(*status)))
 }
 
 /// The status changes of one service. It is NOT_SERVING while the watch is disconnected.
@@ -144,11 +141,9 @@ impl Health for NodeHealth {
         let service = request.into_inner().service;
         let statuses = match (service.as_str(), daemon_of(&service)) {
             ("", _) => self.watch_all(),
-            (OWN, _) => self.watch_own(),
+            (OWN, _) => constant(self.own()),
             (_, Some(daemon)) => follow(self.daemons.channel(daemon), &service).boxed(),
-            _ => stream::once(std::future::ready(ServingStatus::ServiceUnknown))
-                .chain(stream::pending())
-                .boxed(),
+            _ => constant(ServingStatus::ServiceUnknown),
         };
         let last = stream::once(std::future::ready(ServingStatus::NotServing));
         let until_shutdown = statuses.take_until(self.shutdown.clone().cancelled_owned()).chain(last);

@@ -28,9 +28,9 @@ impl Ports {
         let bind = async {
             let node_toml = daemon.root.node_toml();
             let address = SocketAddr::new(daemon.node.resolve_address().await?, daemon.node.gateway_port);
-            let tls = listen::bind(address, Port::Gateway, &node_toml).await?;
+            let tls = listen::bind(address, Port::GATEWAY, &node_toml).await?;
             let metrics = match daemon.node.metrics_listen {
-                Some(address) => Some(listen::bind(address, Port::Metrics, &node_toml).await?),
+                Some(address) => Some(listen::bind(address, Port::METRICS, &node_toml).await?),
                 None => None,
             };
             // Without the scope ID, which means nothing to other nodes.

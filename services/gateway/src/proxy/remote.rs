@@ -58,10 +58,6 @@ pub fn requested_node(
     let Some(value) = headers.get(NODE_HEADER) else { return Ok(None) };
     let name = value.to_str().unwrap_or_default().parse::<NodeName>();
     let name = name.map_err(|error| Error::invalid_field(NODE_HEADER, error.to_string()))?;
-    if name == *own {
-        return Ok(Some(name));
-    }
-    let is_interactive = matches!(caller, Caller::Local { .. } | Caller::User { forwarded: false, .. });
     let is_forwardable = matches!(
         rule,
         Rule::Read
@@ -70,7 +66,7 @@ pub fn requested_node(
             | Rule::LocalOrNodeCertificate
             | Rule::AnyAuthenticated
     );
-    if is_interactive && is_forwardable {
+    if name == *own || (caller.originates_here() && is_forwardable) {
         return Ok(Some(name));
     }
     Err(Error::NotForwardable(name))
@@ -107,12 +103,6 @@ impl Peers {
     #[must_use]
     pub fn new(node: Arc<LocalNode>, members: Members) -> Self {
         Self { node, members, channels: Arc::default() }
-    }
-
-    /// This node's name.
-    #[must_use]
-    pub fn own(&self) -> &NodeName {
-        &self.node.name
     }
 
     /// Forwards a call to another node's gateway. A failure is returned as a gRPC response.
@@ -156,7 +146,7 @@ impl Peers {
         }
         let channel = self.channel(node).await?;
         channel.oneshot(request).await.map_err(|error| {
-            self.evict(node);
+            self.channels.lock().remove(node.as_str());
             let cause = Status::from_error(error);
             match cause.code() {
                 Code::DeadlineExceeded => Error::Upstream(cause),
@@ -176,10 +166,6 @@ impl Peers {
         Ok(channel)
     }
 
-    fn evict(&self, node: &NodeName) {
-        self.channels.lock().remove(node.as_str());
-    }
-
     async fn connect(&self, node: &NodeName) -> Result<DaemonChannel, Error> {
         let conf = self.members.conf().await;
         let listed = conf
@@ -189,14 +175,9 @@ impl Peers {
         let published = nodes::gateway_address(&self.node.store, node.as_str()).await;
         let link = listed.addresses.values().next().map(String::as_str);
         let certificate = nodes::certificate(&self.node.store, node.as_str()).await;
-        let connected = peer::connect_to_member(
-            &self.node.identity.current(),
-            published,
-            link,
-            certificate,
-            CONNECT_TIMEOUT,
-        )
-        .await;
+        let identity = self.node.identity.current();
+        let connected =
+            peer::connect_to_member(&identity, published, link, certificate, CONNECT_TIMEOUT).await;
         connected.map_err(|cause| unreachable(node, &cause))
     }
 }

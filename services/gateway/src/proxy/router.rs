@@ -14,9 +14,7 @@
 
 use std::{
     convert::Infallible,
-    pin::Pin,
     sync::{Arc, OnceLock},
-    task::{Context, Poll},
     time::{Duration, Instant},
 };
 
@@ -27,18 +25,17 @@ use http::{
     header::{AUTHORIZATION, COOKIE},
     request::Parts,
 };
-use quorate_client::ConfigStore;
-use quorate_daemon::{Metrics, rpc::server::ServerLayer};
+use quorate_daemon::{Metrics, rpc::server::ServerLayer, server::Boxed};
 use quorate_formats::access::Privileges;
 use quorate_types::NodeName;
 use tonic::{Code, Status, body::Body, transport::server::UdsConnectInfo};
-use tower::{Service, ServiceExt as _};
+use tower::{ServiceExt as _, service_fn};
 
 use super::{
     abort::Abort,
     anonymous,
     connections::Connection,
-    daemons::{Daemons, daemon_of},
+    daemons::daemon_of,
     guest_routing, incarnation, local, messages,
     remote::{self, Peers},
     revocation::{Rechecks, Revocations},
@@ -54,6 +51,7 @@ use crate::{
     authz::{self, Method, Requirements, Rule},
     error::{self, Error},
     metrics::scrape,
+    node::LocalNode,
     web::{assets, grpc_web::translate, rest},
 };
 
@@ -72,8 +70,7 @@ struct ProxyState {
     authenticator: Authenticator,
     logins: Arc<Logins>,
     peers: Peers,
-    daemons: Daemons,
-    store: ConfigStore,
+    node: Arc<LocalNode>,
     revocations: Revocations,
     own: Router,
     metrics: Metrics,
@@ -83,30 +80,12 @@ type AxumBody = axum::body::Body;
 type HttpResponse = Response<AxumBody>;
 
 impl Proxy {
-    /// Routes to these daemons, to other nodes, and to the gateway's `own` services.
+    /// Routes to this node's daemons, to other nodes, and to the gateway's `own` services.
     #[must_use]
-    pub fn new(
-        authenticator: Authenticator,
-        logins: Arc<Logins>,
-        peers: Peers,
-        daemons: Daemons,
-        own: Router,
-        metrics: Metrics,
-    ) -> Self {
-        let store = daemons.store();
-        let revocations = Revocations::follow(&store);
-        Self {
-            state: Arc::new(ProxyState {
-                authenticator,
-                logins,
-                peers,
-                daemons,
-                store,
-                revocations,
-                own,
-                metrics,
-            }),
-        }
+    pub fn new(logins: Arc<Logins>, peers: Peers, own: Router, metrics: Metrics) -> Self {
+        let (node, authenticator) = (logins.node.clone(), Authenticator::new(&logins));
+        let revocations = Revocations::follow(&node.store);
+        Self { state: Arc::new(ProxyState { authenticator, logins, peers, node, revocations, own, metrics }) }
     }
 
     /// Authenticates a request without authorizing it, so that the REST API can reject one before it reads the body.
@@ -118,7 +97,7 @@ impl Proxy {
 
     /// This node's name.
     pub(crate) fn node(&self) -> &NodeName {
-        self.state.peers.own()
+        &self.state.node.name
     }
 
     /// All routes. gRPC calls are traced and timed; scrapes and the web UI's files are not.
@@ -127,31 +106,20 @@ impl Proxy {
         let guarded = self
             .metrics_router()
             .route_layer(axum::middleware::from_fn_with_state(self.state.clone(), authorize_scrape));
-        let calls = Router::new().fallback_service(tower::Layer::layer(&layer, self.clone()));
+        let state = self.state.clone();
+        let handler =
+            service_fn(move |request: Request<AxumBody>| -> Boxed<Result<HttpResponse, Infallible>> {
+                let handled = state.clone().handle(request);
+                Box::pin(async move { Ok(handled.await.unwrap_or_else(|error| rejection(&error.into()))) })
+            });
+        let calls = Router::new().fallback_service(tower::Layer::layer(&layer, handler));
         let rest = rest::router(self, calls.clone());
         calls.layer(axum::middleware::from_fn(translate)).merge(guarded).merge(assets::router()).merge(rest)
     }
 
     /// The metrics routes without authentication, for the `metrics_listen` address.
     pub fn metrics_router(&self) -> Router {
-        scrape::router(self.state.daemons.clone(), self.state.metrics.clone())
-    }
-}
-
-impl Service<Request<AxumBody>> for Proxy {
-    type Response = HttpResponse;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<HttpResponse, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<AxumBody>) -> Self::Future {
-        let state = self.state.clone();
-        Box::pin(
-            async move { Ok(state.handle(request).await.unwrap_or_else(|error| rejection(&error.into()))) },
-        )
+        scrape::router(self.state.node.daemons.clone(), self.state.metrics.clone())
     }
 }
 
@@ -206,7 +174,7 @@ impl ProxyState {
         if !matches!(caller, Caller::Local { .. } | Caller::Node { .. }) {
             parts.headers.remove(USER_HEADER);
         }
-        let named = remote::requested_node(&parts.headers, self.peers.own(), rule, &caller)?;
+        let named = remote::requested_node(&parts.headers, &self.node.name, rule, &caller)?;
         let connection = parts.extensions.get::<Arc<Connection>>().cloned();
         // Also for a caller that has credentials: the cost of a password hash grows with the password.
         if rule == Rule::Public {
@@ -233,14 +201,13 @@ impl ProxyState {
         let user_call = open.filter(|_| matches!(caller, Caller::User { .. }));
         let response = async {
             if let Some(call) = &user_call {
-                let node = named.as_ref().unwrap_or(self.peers.own());
+                let node = named.as_ref().unwrap_or(&self.node.name);
                 let checked = self.check_privileges(call, body, node, &caller).await;
                 body = checked.inspect_err(|error| log_rejection(target.1, error))?;
             }
-            incarnation::check(&self.store, &parts.headers).await?;
-            Ok::<_, Error>(
-                self.dispatch(Request::from_parts(parts, body), target, named, &caller, &name).await,
-            )
+            incarnation::check(&self.node.store, &parts.headers).await?;
+            let request = Request::from_parts(parts, body);
+            Ok::<_, Error>(self.dispatch(request, target, named, &caller, &name).await)
         };
         let response = match abort.or(response).await {
             Ok(response) => response?,
@@ -280,7 +247,7 @@ impl ProxyState {
         };
         // A caller that fails here causes no reads, and learns nothing from them.
         required.check(caller, call.name())?;
-        required.look_up(&self.store).await?;
+        required.look_up(&self.node.store).await?;
         let required = call.requirements.get_or_init(|| required);
         // The client may have held its request back, and lost a privilege meanwhile.
         if call.began.elapsed() > PERMISSIONS_TTL {
@@ -311,11 +278,11 @@ impl ProxyState {
         caller: &Caller,
         name: &str,
     ) -> HttpResponse {
-        let mut node = named.clone().filter(|name| name != self.peers.own());
+        let mut node = named.clone().filter(|name| *name != self.node.name);
         if guest_routing::applies_to((service, method), caller) {
             (node, request) = match node {
-                Some(node) => guest_routing::named(&self.daemons, node, request).await,
-                None if named.is_none() => guest_routing::owner(&self.peers, &self.daemons, request).await,
+                Some(node) => guest_routing::named(&self.node.daemons, node, request).await,
+                None if named.is_none() => guest_routing::owner(&self.node, request).await,
                 None => (None, request),
             };
         }
@@ -326,7 +293,8 @@ impl ProxyState {
             (None, Some(daemon)) => {
                 let public =
                     matches!(caller, Caller::User { .. }) && request.extensions().get::<Elevated>().is_none();
-                let response = local::forward(&self.daemons, daemon, request.map(Body::new), name, public);
+                let response =
+                    local::forward(&self.node.daemons, daemon, request.map(Body::new), name, public);
                 response.await.map(AxumBody::new)
             }
             (None, None) => self.own.clone().oneshot(request).await.unwrap_or_else(|never| match never {}),

@@ -195,14 +195,12 @@ async fn accept(
     }
 }
 
-async fn serve_connection<I>(
-    io: I,
+async fn serve_connection(
+    io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     settings: Builder<TokioExecutor>,
     requests: Requests,
     shutdown: CancellationToken,
-) where
-    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) {
     let tunnel = requests.tunnel.clone();
     serve_requests(io, settings, requests, &shutdown).await;
     // A WebSocket runs here, so that it keeps the connection's place in its pool and ends with an eviction.
@@ -212,14 +210,12 @@ async fn serve_connection<I>(
 }
 
 /// Returns when the connection is closed or upgraded.
-async fn serve_requests<I>(
-    io: I,
+async fn serve_requests(
+    io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     settings: Builder<TokioExecutor>,
     requests: Requests,
     shutdown: &CancellationToken,
-) where
-    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) {
     let connection = requests.connection.clone();
     let served = settings
         .serve_connection_with_upgrades(TokioIo::new(io), TowerToHyperService::new(requests))

@@ -97,10 +97,6 @@ pub(super) async fn connect(realm: &Realm) -> Result<Ldap, Failure> {
     Err(Failure::Unavailable(causes.join("; ")))
 }
 
-pub(super) async fn check(realm: &Realm) -> Result<(), Failure> {
-    connect(realm).await.map(drop)
-}
-
 /// Verifies a user's password.
 pub(super) async fn verify(realm: &Realm, name: &str, password: &str) -> Result<(), Failure> {
     // A bind without a password is anonymous, and succeeds.

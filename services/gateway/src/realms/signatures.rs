@@ -11,7 +11,9 @@ use ring::{
     error::Unspecified,
     hmac,
     signature::{
-        self as algorithms, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
+        ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256,
+        RSA_PKCS1_2048_8192_SHA384, RSA_PKCS1_2048_8192_SHA512, RSA_PSS_2048_8192_SHA256, RsaParameters,
+        RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
     },
 };
 
@@ -48,21 +50,13 @@ impl Verifier<Vec<u8>> for Key {
             UnparsedPublicKey::new(algorithm, point).verify(message, signature)
         };
         let verified = match (self.0, self.1.kind()) {
-            (Algorithm::RS256, RsaModulusExponent { n, e }) => {
-                rsa(&algorithms::RSA_PKCS1_2048_8192_SHA256, n, e)
-            }
-            (Algorithm::RS384, RsaModulusExponent { n, e }) => {
-                rsa(&algorithms::RSA_PKCS1_2048_8192_SHA384, n, e)
-            }
-            (Algorithm::RS512, RsaModulusExponent { n, e }) => {
-                rsa(&algorithms::RSA_PKCS1_2048_8192_SHA512, n, e)
-            }
-            (Algorithm::PS256, RsaModulusExponent { n, e }) => {
-                rsa(&algorithms::RSA_PSS_2048_8192_SHA256, n, e)
-            }
-            (Algorithm::ES256, SecretOrDer(point)) => curve(&algorithms::ECDSA_P256_SHA256_FIXED, point),
-            (Algorithm::ES384, SecretOrDer(point)) => curve(&algorithms::ECDSA_P384_SHA384_FIXED, point),
-            (Algorithm::EdDSA, SecretOrDer(point)) => curve(&algorithms::ED25519, point),
+            (Algorithm::RS256, RsaModulusExponent { n, e }) => rsa(&RSA_PKCS1_2048_8192_SHA256, n, e),
+            (Algorithm::RS384, RsaModulusExponent { n, e }) => rsa(&RSA_PKCS1_2048_8192_SHA384, n, e),
+            (Algorithm::RS512, RsaModulusExponent { n, e }) => rsa(&RSA_PKCS1_2048_8192_SHA512, n, e),
+            (Algorithm::PS256, RsaModulusExponent { n, e }) => rsa(&RSA_PSS_2048_8192_SHA256, n, e),
+            (Algorithm::ES256, SecretOrDer(point)) => curve(&ECDSA_P256_SHA256_FIXED, point),
+            (Algorithm::ES384, SecretOrDer(point)) => curve(&ECDSA_P384_SHA384_FIXED, point),
+            (Algorithm::EdDSA, SecretOrDer(point)) => curve(&ED25519, point),
             (Algorithm::HS256, SecretOrDer(secret)) => {
                 hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, secret), message, signature)
             }

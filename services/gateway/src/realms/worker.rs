@@ -152,7 +152,7 @@ fn serve(socket: &Path) -> io::Result<()> {
         }
         Job::Bind { realm, name, password } => query(ldap::verify(&realm, &name, &password))?,
         Job::LookUp { realm, name } => query(account::standing(&realm, &name))?,
-        Job::Check(realm) => query(ldap::check(&realm))?,
+        Job::Check(realm) => query(async { ldap::connect(&realm).await.map(drop) })?,
         Job::List { realm, with_groups } => query(directory::list(&realm, with_groups))?,
     };
     stream.write_all(&result)?;

@@ -82,11 +82,8 @@ async fn read<T: Send + 'static>(
     let store = store.clone();
     let done = tokio::task::spawn_blocking(move || access(&store)).await;
     done.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
-        status::plain(
-            Code::Internal,
-            Reason::TaskNotRecorded,
-            format!("cannot access the task files: {error}"),
-        )
+        let message = format!("cannot access the task files: {error}");
+        status::plain(Code::Internal, Reason::TaskNotRecorded, message)
     })
 }
 
@@ -148,9 +145,8 @@ impl Tasks {
                 Err(not_found(&upid))
             };
         }
-        let originates_here = matches!(caller, Caller::Local { .. } | Caller::User { forwarded: false, .. });
         match upid.node.parse::<NodeName>() {
-            Ok(node) if originates_here && node != self.node.name => {
+            Ok(node) if caller.originates_here() && node != self.node.name => {
                 Ok(Location::Remote(Box::new(remote::client(&self.peers, node, caller))))
             }
             _ => Err(not_found(&upid)),
@@ -274,9 +270,7 @@ impl TaskService for Tasks {
         };
         let is_owner = is_own(&caller, &record.upid) && !caller.permissions().is_capped();
         if !is_owner && !caller.has(&self.path(), Privilege::SysModify) {
-            let (method, privilege) = ("StopTask".to_owned(), Privilege::SysModify.to_string());
-            let (path, caller) = (self.path(), caller.describe());
-            return Err(crate::error::Error::PrivilegeMissing { method, path, privilege, caller }.into());
+            return Err(caller.lacks("StopTask", &self.path(), Privilege::SysModify).into());
         }
         if record.outcome() == api::TaskOutcome::Running {
             tracing::info!(upid = request.upid, caller = caller.describe(), "task cancellation requested");

@@ -79,16 +79,15 @@ async fn serve(proxy: Proxy, calls: Router, request: Request) -> Response {
     }
     // Uploads need no CSRF token, so another site must not be able to send them with the user's cookie.
     let is_foreign = parts.headers.contains_key(ORIGIN) && origin::of(&parts) == Origin::CrossOrigin;
-    let (extensions, session) = (parts.extensions.clone(), session_headers(&parts));
-    let relayed = RELAYED_HEADERS.map(|name| (name, parts.headers.get(name).cloned()));
+    let (extensions, mut relayed) = (parts.extensions.clone(), session_headers(&parts));
+    for name in RELAYED_HEADERS {
+        if let Some(value) = parts.headers.get(name) {
+            relayed.insert(name, value.clone());
+        }
+    }
     let backend = Backend::new(proxy.node().as_str(), move |mut call| {
         call.extensions_mut().extend(extensions.clone());
-        call.headers_mut().extend(session.clone());
-        for (name, value) in &relayed {
-            if let Some(value) = value {
-                call.headers_mut().insert(*name, value.clone());
-            }
-        }
+        call.headers_mut().extend(relayed.clone());
         let response = calls.clone().oneshot(call.map(AxumBody::new));
         Box::pin(async move {
             if is_foreign {
