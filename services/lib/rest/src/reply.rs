@@ -18,6 +18,11 @@ pub(crate) fn flag(value: bool) -> u8 {
     value.into()
 }
 
+/// A text that [`object`] leaves out if it is empty.
+pub(crate) fn non_empty(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
 /// Removes the null members of an object.
 pub(crate) fn object(mut value: Value) -> Value {
     if let Value::Object(members) = &mut value {

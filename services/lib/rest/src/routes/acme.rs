@@ -7,8 +7,8 @@ use quorate_proto::cluster::v1::{
 use serde_json::{Value, json};
 
 use crate::{
-    Context, Param, Result, Route,
-    reply::{flag, object},
+    Channel, Context, Param, Result, Route,
+    reply::{flag, non_empty, object},
     routes::section,
 };
 
@@ -71,12 +71,12 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn task(c: &Context, method: &str, request: impl prost::Message) -> Result<Value> {
-    c.task(c.channel(), &format!("{SERVICE_NAME}/{method}"), &request).await
+fn client(c: &Context) -> AcmeServiceClient<Channel> {
+    AcmeServiceClient::new(c.channel())
 }
 
-fn optional(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
+async fn task(c: &Context, method: &str, request: impl prost::Message) -> Result<Value> {
+    c.task(c.channel(), &format!("{SERVICE_NAME}/{method}"), &request).await
 }
 
 async fn directories(_: Context) -> Result<Value> {
@@ -85,10 +85,10 @@ async fn directories(_: Context) -> Result<Value> {
 
 async fn meta(c: Context) -> Result<Value> {
     let request = api::GetAcmeDirectoryRequest { directory: c.text("directory") };
-    let meta = AcmeServiceClient::new(c.channel()).get_acme_directory(request).await?.into_inner();
+    let meta = client(&c).get_acme_directory(request).await?.into_inner();
     Ok(object(json!({
-        "termsOfService": optional(meta.terms_of_service),
-        "website": optional(meta.website),
+        "termsOfService": non_empty(&meta.terms_of_service),
+        "website": non_empty(&meta.website),
         "caaIdentities": meta.caa_identities,
         "externalAccountRequired": flag(meta.external_account_required),
     })))
@@ -100,15 +100,15 @@ async fn terms(c: Context) -> Result<Value> {
 
 async fn accounts(c: Context) -> Result<Value> {
     let request = api::ListAcmeAccountsRequest { name: c.text("name") };
-    let response = AcmeServiceClient::new(c.channel()).list_acme_accounts(request).await?.into_inner();
+    let response = client(&c).list_acme_accounts(request).await?.into_inner();
     let entry = |account: api::AcmeAccount| {
         object(json!({
             "name": account.name,
             "directory": account.directory,
             "location": account.location,
-            "tos": optional(account.terms_of_service),
+            "tos": non_empty(&account.terms_of_service),
             "account": { "status": account.status, "contact": account.contacts },
-            "problem": optional(account.problem),
+            "problem": non_empty(&account.problem),
         }))
     };
     Ok(response.accounts.into_iter().map(entry).collect())
@@ -138,7 +138,7 @@ async fn deactivate(c: Context) -> Result<Value> {
 
 async fn list_plugins(c: &Context) -> Result<api::ListAcmePluginsResponse> {
     let request = api::ListAcmePluginsRequest { id: c.text("id") };
-    Ok(AcmeServiceClient::new(c.channel()).list_acme_plugins(request).await?.into_inner())
+    Ok(client(c).list_acme_plugins(request).await?.into_inner())
 }
 
 async fn hooks(c: Context) -> Result<Value> {
@@ -157,7 +157,7 @@ async fn plugins(c: Context) -> Result<Value> {
             "nodes": settings.get("nodes"),
             "disable": settings.get("disable").and_then(|text| property::boolean(text)).map(flag),
             "validation-delay": settings.get("validation-delay").and_then(|text| text.parse::<u64>().ok()),
-            "problem": optional(problem),
+            "problem": non_empty(&problem),
         }))
     };
     Ok(plugins
@@ -175,14 +175,12 @@ async fn set_plugin(c: Context) -> Result<Value> {
         settings,
         digest: c.text("digest"),
     };
-    AcmeServiceClient::new(c.channel()).set_acme_plugin(request).await?;
+    client(&c).set_acme_plugin(request).await?;
     Ok(Value::Null)
 }
 
 async fn delete_plugin(c: Context) -> Result<Value> {
-    AcmeServiceClient::new(c.channel())
-        .delete_acme_plugin(api::DeleteAcmePluginRequest { id: c.text("id") })
-        .await?;
+    client(&c).delete_acme_plugin(api::DeleteAcmePluginRequest { id: c.text("id") }).await?;
     Ok(Value::Null)
 }
 

@@ -51,17 +51,11 @@ async fn set(c: Context) -> Result<Value> {
         force: c.flag("force"),
     });
     let stored = if c.flag("floating") {
-        service
-            .set_floating_certificate(api::SetFloatingCertificateRequest { upload })
-            .await?
-            .into_inner()
-            .certificate
+        let request = api::SetFloatingCertificateRequest { upload };
+        service.set_floating_certificate(request).await?.into_inner().certificate
     } else {
-        service
-            .set_custom_certificate(api::SetCustomCertificateRequest { upload })
-            .await?
-            .into_inner()
-            .certificate
+        let request = api::SetCustomCertificateRequest { upload };
+        service.set_custom_certificate(request).await?.into_inner().certificate
     };
     Ok(entry(&stored.unwrap_or_default()))
 }

@@ -172,8 +172,7 @@ async fn list_groups(c: Context) -> Result<Value> {
 }
 
 async fn read_group(c: Context) -> Result<Value> {
-    let groups = groups(&c).await?;
-    find(&c, "group", groups)
+    find(&c, "group", groups(&c).await?)
 }
 
 async fn set_group(c: Context, add: bool) -> Result<Value> {
@@ -217,8 +216,7 @@ async fn list_rules(c: Context) -> Result<Value> {
 }
 
 async fn read_rule(c: Context) -> Result<Value> {
-    let rules = rules(&c).await?;
-    find(&c, "rule", rules)
+    find(&c, "rule", rules(&c).await?)
 }
 
 async fn set_rule(c: Context, add: bool) -> Result<Value> {

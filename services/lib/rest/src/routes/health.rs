@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Context, Param, Result, Route,
-    reply::{flag, object},
+    reply::{flag, non_empty, object},
 };
 
 pub(super) fn routes() -> Vec<Route> {
@@ -38,15 +38,11 @@ async fn list(c: &Context) -> Result<ListFindingsResponse> {
     Ok(DiagnosticsServiceClient::new(c.local()).list_findings(ListFindingsRequest {}).await?.into_inner())
 }
 
-fn given(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
-}
-
 fn of_mute(mute: &Mute) -> Value {
     object(json!({
         "id": mute.id,
-        "node": given(&mute.node),
-        "object": given(&mute.object),
+        "node": non_empty(&mute.node),
+        "object": non_empty(&mute.object),
         "reason": mute.reason,
         "until": mute.until.map(|time| time.seconds),
         "user": mute.user,
@@ -56,8 +52,8 @@ fn of_mute(mute: &Mute) -> Value {
 fn of_finding(finding: &Finding, is_verified: bool) -> Value {
     object(json!({
         "id": finding.id,
-        "node": given(&finding.node),
-        "object": given(&finding.object),
+        "node": non_empty(&finding.node),
+        "object": non_empty(&finding.object),
         "severity": severity_name(finding.severity()),
         "since": finding.since.map(|time| time.seconds),
         "reason": finding.reason,

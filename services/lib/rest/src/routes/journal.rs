@@ -10,7 +10,7 @@ use crate::{Context, Error, Param, Result, Route};
 
 const ENTRIES_MAX: u32 = 50_000;
 const LOCAL_TIME: &str = "YYYY-MM-DD, optionally with HH:MM or HH:MM:SS";
-pub(super) const TRUNCATED: &str = "-- earlier entries are omitted; select them with 'until' --";
+const TRUNCATED: &str = "-- earlier entries are omitted; select them with 'until' --";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -49,7 +49,7 @@ fn local_time(c: &Context, name: &str) -> Result<Option<Timestamp>> {
 }
 
 /// An entry as one line, so that a message cannot pose as another entry.
-pub(super) fn line(c: &Context, entry: &JournalEntry) -> String {
+fn line(c: &Context, entry: &JournalEntry) -> String {
     let time = jiff::Timestamp::from_second(entry.time.unwrap_or_default().seconds).unwrap_or_default();
     let time = time.to_zoned_datetime(TimeZone::system());
     let pid = if entry.pid == 0 { String::new() } else { format!("[{}]", entry.pid) };
@@ -89,11 +89,16 @@ async fn syslog(c: Context) -> Result<Value> {
         ..ReadJournalRequest::default()
     };
     let log = client(&c).read_journal(request).await?.into_inner();
-    c.set_total(log.entries.len() as u64 + u64::from(log.truncated));
-    let entries = log.truncated.then_some(None).into_iter().chain(log.entries.iter().map(Some));
+    page(&c, &log.entries, log.truncated)
+}
+
+/// The numbered lines that `start` and `limit` select. The first line of a truncated log says that entries are missing.
+pub(super) fn page(c: &Context, entries: &[JournalEntry], is_truncated: bool) -> Result<Value> {
+    c.set_total(entries.len() as u64 + u64::from(is_truncated));
+    let entries = is_truncated.then_some(None).into_iter().chain(entries.iter().map(Some));
     let limit = c.uint::<usize>("limit")?.filter(|&limit| limit > 0).unwrap_or(50);
     let page = entries.enumerate().skip(c.uint("start")?.unwrap_or(0)).take(limit);
     let text =
-        |entry: Option<&JournalEntry>| entry.map_or_else(|| TRUNCATED.to_owned(), |entry| line(&c, entry));
+        |entry: Option<&JournalEntry>| entry.map_or_else(|| TRUNCATED.to_owned(), |entry| line(c, entry));
     Ok(page.map(|(at, entry)| json!({ "n": at + 1, "t": text(entry) })).collect())
 }

@@ -24,7 +24,6 @@ mod storage;
 mod system;
 mod tasks;
 mod version;
-// modules
 
 use crate::Route;
 
@@ -54,7 +53,6 @@ pub(crate) fn all() -> Vec<Route> {
         catalog::routes(),
         host::routes(),
         firewall::routes(),
-        // tables
     ];
     tables.into_iter().flatten().collect()
 }

@@ -40,10 +40,8 @@ async fn options(c: Context) -> Result<Value> {
     if only.is_some_and(|key| !NODE.knows(key)) {
         return Err(Error::param("property", "no such option"));
     }
-    let response = NodeOptionsServiceClient::new(c.channel())
-        .get_node_options(GetNodeOptionsRequest {})
-        .await?
-        .into_inner();
+    let mut client = NodeOptionsServiceClient::new(c.channel());
+    let response = client.get_node_options(GetNodeOptionsRequest {}).await?.into_inner();
     let entries = [("digest".to_owned(), response.digest)].into_iter().chain(response.options);
     Ok(section::object(&NODE, entries.filter(|(key, _)| only.is_none_or(|only| only == key))))
 }

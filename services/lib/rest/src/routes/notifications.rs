@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use quorate_formats::settings::excerpt;
 use quorate_proto::cluster::v1::{
     self as api, NotificationEntry, NotificationValues,
-    notification_service_client::NotificationServiceClient as Client,
+    notification_service_client::NotificationServiceClient,
 };
 use serde_json::{Value, json};
 
 use super::{backup, resources::resources, section};
-use crate::{Context, Error, Param, Result, Route, reply::object};
+use crate::{Channel, Context, Error, Param, Result, Route, reply::object};
 
 const BASE: &str = "/cluster/notifications";
 const MATCHER: &str = "matcher";
@@ -74,6 +74,10 @@ pub(super) fn routes() -> Vec<Route> {
     routes
 }
 
+fn client(c: &Context) -> NotificationServiceClient<Channel> {
+    NotificationServiceClient::new(c.local())
+}
+
 fn param(key: &str) -> Param {
     match key {
         "port" => Param::integer(key).min(1).max(65535),
@@ -109,10 +113,7 @@ fn describe(entry: &NotificationEntry) -> Value {
 }
 
 async fn entries(c: &Context) -> Result<api::ListNotificationEntriesResponse> {
-    Ok(Client::new(c.local())
-        .list_notification_entries(api::ListNotificationEntriesRequest {})
-        .await?
-        .into_inner())
+    Ok(client(c).list_notification_entries(api::ListNotificationEntriesRequest {}).await?.into_inner())
 }
 
 async fn targets(c: Context) -> Result<Value> {
@@ -141,35 +142,29 @@ async fn read(c: Context, kind: &'static str) -> Result<Value> {
 }
 
 async fn create(c: Context, kind: &'static str) -> Result<Value> {
-    let request = api::CreateNotificationEntryRequest {
-        kind: kind.to_owned(),
-        name: c.text("name"),
-        settings: settings(&c)?,
-    };
-    Client::new(c.local()).create_notification_entry(request).await?;
+    let (kind, name) = (kind.to_owned(), c.text("name"));
+    let request = api::CreateNotificationEntryRequest { kind, name, settings: settings(&c)? };
+    client(&c).create_notification_entry(request).await?;
     Ok(Value::Null)
 }
 
 async fn update(c: Context, kind: &'static str) -> Result<Value> {
     let (kind, name, digest) = (kind.to_owned(), c.text("name"), c.text("digest"));
     let request = api::UpdateNotificationEntryRequest { kind, name, settings: settings(&c)?, digest };
-    Client::new(c.local()).update_notification_entry(request).await?;
+    client(&c).update_notification_entry(request).await?;
     Ok(Value::Null)
 }
 
 async fn delete(c: Context, kind: &'static str) -> Result<Value> {
-    let request = api::DeleteNotificationEntryRequest {
-        kind: kind.to_owned(),
-        name: c.text("name"),
-        digest: String::new(),
-    };
-    Client::new(c.local()).delete_notification_entry(request).await?;
+    let (kind, name) = (kind.to_owned(), c.text("name"));
+    let request = api::DeleteNotificationEntryRequest { kind, name, digest: String::new() };
+    client(&c).delete_notification_entry(request).await?;
     Ok(Value::Null)
 }
 
 async fn test(c: Context) -> Result<Value> {
     let request = api::TestNotificationTargetRequest { name: c.text("name") };
-    Client::new(c.local()).test_notification_target(request).await?;
+    client(&c).test_notification_target(request).await?;
     Ok(Value::Null)
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Channel, Context, Error, MESSAGE_MAX, Param, Result, Route,
-    reply::{flag, object},
+    reply::{flag, non_empty, object},
 };
 
 pub(super) fn routes() -> Vec<Route> {
@@ -57,7 +57,7 @@ async fn guest_status(c: Context, r#type: &'static str) -> Result<Value> {
     }
     let mut status = node_guest(&guest);
     if r#type == "qemu" {
-        status["qmpstatus"] = text(&response.qmp_status).unwrap_or(qmp_status(&guest)).into();
+        status["qmpstatus"] = non_empty(&response.qmp_status).unwrap_or(qmp_status(&guest)).into();
     } else {
         status["swap"] = response.swap_used_bytes.into();
         status["maxswap"] = response.swap_bytes.into();
@@ -66,7 +66,7 @@ async fn guest_status(c: Context, r#type: &'static str) -> Result<Value> {
         status["agent"] = 1.into();
     }
     status["ha"] =
-        object(json!({ "managed": flag(!guest.ha_state.is_empty()), "state": text(&guest.ha_state) }));
+        object(json!({ "managed": flag(!guest.ha_state.is_empty()), "state": non_empty(&guest.ha_state) }));
     Ok(status)
 }
 
@@ -101,17 +101,9 @@ fn entries(listed: &ListResourcesResponse) -> Vec<Value> {
     let mut entries: Vec<Value> = listed.guests.iter().map(cluster_guest).collect();
     entries.extend(listed.nodes.iter().map(|resource| with(node(resource), "hastate", &resource.ha_state)));
     entries.extend(listed.storages.iter().map(storage));
-    entries.extend(
-        listed
-            .pools
-            .iter()
-            .map(|pool| json!({ "id": format!("/pool/{}", pool.name), "type": "pool", "pool": pool.name })),
-    );
+    let pool = |name: &str| json!({ "id": format!("/pool/{name}"), "type": "pool", "pool": name });
+    entries.extend(listed.pools.iter().map(|one| pool(&one.name)));
     entries
-}
-
-fn text(value: &str) -> Option<&str> {
-    Some(value).filter(|value| !value.is_empty())
 }
 
 /// Adds a member to an object, unless it is empty.

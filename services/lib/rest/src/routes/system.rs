@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Channel, Context, Error, MESSAGE_MAX, Param, Result, Route,
-    reply::{flag, object},
+    reply::{flag, non_empty, object},
 };
 
 /// The deadline of calls that wait for disks or for apt.
@@ -54,10 +54,6 @@ pub(super) fn unit(service: &str) -> &str {
     }
 }
 
-fn known(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
-}
-
 async fn services(c: Context) -> Result<Value> {
     let services = client(&c).list_services(api::ListServicesRequest {}).await?.into_inner().services;
     let entry = |one: &api::HostService| {
@@ -93,16 +89,16 @@ async fn disks(c: Context) -> Result<Value> {
             "devpath": disk.path,
             "type": disk.r#type,
             "size": disk.size_bytes,
-            "vendor": known(&disk.vendor).unwrap_or("unknown"),
-            "model": known(&disk.model).unwrap_or("unknown"),
-            "serial": known(&disk.serial).unwrap_or("unknown"),
-            "wwn": known(&disk.wwn).unwrap_or("unknown"),
-            "used": known(&disk.usage),
+            "vendor": non_empty(&disk.vendor).unwrap_or("unknown"),
+            "model": non_empty(&disk.model).unwrap_or("unknown"),
+            "serial": non_empty(&disk.serial).unwrap_or("unknown"),
+            "wwn": non_empty(&disk.wwn).unwrap_or("unknown"),
+            "used": non_empty(&disk.usage),
             "gpt": flag(disk.gpt),
             "mounted": flag(disk.mounted),
-            "parent": known(&disk.parent),
+            "parent": non_empty(&disk.parent),
             "health": health(&smart),
-            "problem": known(&smart.detail),
+            "problem": non_empty(&smart.detail),
             "wearout": smart.life_left_percent.map_or(json!("N/A"), Value::from),
         }))
     };
@@ -112,7 +108,7 @@ async fn disks(c: Context) -> Result<Value> {
 async fn smart(c: Context) -> Result<Value> {
     let request = deadline(api::GetSmartRequest { disk: c.text("disk") }, SLOW);
     let smart = client(&c).get_smart(request).await?.into_inner().smart.unwrap_or_default();
-    let mut reply = object(json!({ "health": health(&smart), "problem": known(&smart.detail) }));
+    let mut reply = object(json!({ "health": health(&smart), "problem": non_empty(&smart.detail) }));
     if c.flag("healthonly") {
         return Ok(reply);
     }
@@ -144,7 +140,7 @@ async fn updates(c: Context) -> Result<Value> {
     let response = client(&c).list_package_updates(deadline(api::ListPackageUpdatesRequest {}, SLOW)).await?;
     let entry = |one: &api::PackageUpdate| {
         object(json!({
-            "Package": one.package, "Version": one.version, "OldVersion": known(&one.old_version),
+            "Package": one.package, "Version": one.version, "OldVersion": non_empty(&one.old_version),
             "Arch": one.architecture, "Origin": one.origin, "Title": one.title, "Description": one.description,
             "Section": one.section, "Priority": one.priority, "Held": one.held.then_some(1),
         }))

@@ -175,11 +175,8 @@ async fn status(c: Context) -> Result<Value> {
     let response = client(c.local()).get_task(GetTaskRequest { upid: c.text("upid") }).await;
     let task = response.map_err(about_upid)?.into_inner().task.unwrap_or_default();
     let exit_status = exit_status(&task);
-    Ok(describe(
-        &task,
-        Some(if exit_status.is_some() { "stopped" } else { "running" }),
-        exit_status.as_deref(),
-    ))
+    let status = if exit_status.is_some() { "stopped" } else { "running" };
+    Ok(describe(&task, Some(status), exit_status.as_deref()))
 }
 
 async fn log(c: Context) -> Result<Value> {

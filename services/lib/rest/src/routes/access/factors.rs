@@ -5,10 +5,10 @@ use quorate_proto::access::v1::{
 };
 use serde_json::{Value, json};
 
-use super::{seconds, text, user_service};
+use super::{seconds, user_service};
 use crate::{
     Context, Error, Param, Result, Route,
-    reply::{flag, object},
+    reply::{flag, non_empty, object},
 };
 
 pub(super) fn routes() -> Vec<Route> {
@@ -36,7 +36,7 @@ async fn list(c: Context) -> Result<Value> {
         object(json!({
             "id": factor.id,
             "type": factor.r#type,
-            "description": text(&factor.description),
+            "description": non_empty(&factor.description),
             "created": seconds(factor.created),
             "enable": flag(factor.enabled),
         }))

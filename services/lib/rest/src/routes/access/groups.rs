@@ -5,8 +5,11 @@ use quorate_proto::access::v1::{
 };
 use serde_json::{Value, json};
 
-use super::{only, optional, text, user_service};
-use crate::{Context, Param, Result, Route, reply::object};
+use super::{only, optional, user_service};
+use crate::{
+    Context, Param, Result, Route,
+    reply::{non_empty, object},
+};
 
 const GROUP: &str = "/access/groups/{groupid}";
 
@@ -29,7 +32,7 @@ async fn fetch(c: &Context) -> Result<Vec<Group>> {
 async fn list(c: Context) -> Result<Value> {
     let entry = |group: &Group| {
         object(
-            json!({ "groupid": group.id, "users": group.members.join(","), "comment": text(&group.comment) }),
+            json!({ "groupid": group.id, "users": group.members.join(","), "comment": non_empty(&group.comment) }),
         )
     };
     Ok(fetch(&c).await?.iter().map(entry).collect())
@@ -37,7 +40,7 @@ async fn list(c: Context) -> Result<Value> {
 
 async fn get(c: Context) -> Result<Value> {
     let group = only(fetch(&c).await?)?;
-    Ok(object(json!({ "members": group.members, "comment": text(&group.comment) })))
+    Ok(object(json!({ "members": group.members, "comment": non_empty(&group.comment) })))
 }
 
 async fn create(c: Context) -> Result<Value> {

@@ -47,11 +47,6 @@ fn optional(c: &Context, name: &str) -> Option<String> {
     c.str(name).map(str::to_owned)
 }
 
-/// A text that is left out of a reply if it is empty.
-fn text(value: &str) -> Option<&str> {
-    Some(value).filter(|value| !value.is_empty())
-}
-
 fn expire_param() -> Param {
     Param::integer("expire").min(0).describe("Expiry in Unix time; 0 means never.")
 }

@@ -7,8 +7,12 @@ use quorate_proto::access::v1::{
 };
 use serde_json::{Value, json};
 
-use super::{only, optional, permission_service, text};
-use crate::{Context, Error, Param, Result, Route, reply::object, routes::resources::resources};
+use super::{only, optional, permission_service};
+use crate::{
+    Context, Error, Param, Result, Route,
+    reply::{non_empty, object},
+    routes::resources::resources,
+};
 
 const POOL: &str = "/pools/{*poolid}";
 
@@ -42,11 +46,11 @@ async fn fetch(c: &Context) -> Result<Vec<Pool>> {
 }
 
 fn entry(pool: &Pool) -> Value {
-    object(json!({ "poolid": pool.id, "comment": text(&pool.comment) }))
+    object(json!({ "poolid": pool.id, "comment": non_empty(&pool.comment) }))
 }
 
 async fn list(c: Context) -> Result<Value> {
-    match c.str("poolid").and_then(text) {
+    match c.str("poolid").and_then(non_empty) {
         Some(_) => Ok(json!([get(c.clone()).await?])),
         None if c.has("type") => Err(Error::param("type", "requires 'poolid'")),
         None => Ok(fetch(&c).await?.iter().map(entry).collect()),
@@ -63,11 +67,8 @@ async fn get(c: Context) -> Result<Value> {
         Some(name) => storages.remove(name),
         None => resource["vmid"].as_u64().is_some_and(|vmid| guests.contains(&vmid)),
     });
-    members.extend(
-        storages
-            .iter()
-            .map(|name| json!({ "id": format!("storage/{name}"), "type": "storage", "storage": name })),
-    );
+    let storage = |name| json!({ "id": format!("storage/{name}"), "type": "storage", "storage": name });
+    members.extend(storages.into_iter().map(storage));
     members.retain(|member| c.str("type").is_none_or(|kind| member["type"] == kind));
     let mut entry = entry(&pool);
     entry["members"] = members.into();

@@ -9,10 +9,10 @@ use quorate_formats::{
 use quorate_proto::access::v1::{self as api, ticket_service_client::TicketServiceClient};
 use serde_json::{Value, json};
 
-use super::{optional, realm_service, text};
+use super::{optional, realm_service};
 use crate::{
     Context, Param, Result, Route,
-    reply::{flag, object},
+    reply::{non_empty, object},
 };
 
 const REALM: &str = "/access/domains/{realm}";
@@ -55,20 +55,16 @@ fn params(schema: &Schema) -> impl Iterator<Item = Param> {
 }
 
 fn given(c: &Context, schema: &Schema) -> HashMap<String, String> {
-    let value = |row: &Row| match row.values {
-        Values::Boolean => c.bool(row.names).map(|value| flag(value).to_string()),
-        _ => optional(c, row.names),
-    };
-    rows(schema).filter_map(|row| Some((row.names.to_owned(), value(row)?))).collect()
+    rows(schema).filter_map(|row| Some((row.names.to_owned(), optional(c, row.names)?))).collect()
 }
 
 fn entry(realm: &api::Realm) -> Value {
     object(json!({
         "realm": realm.id,
         "type": realm.r#type,
-        "comment": text(&realm.comment),
+        "comment": non_empty(&realm.comment),
         "default": realm.is_default.then_some(1),
-        "tfa": text(&realm.second_factor),
+        "tfa": non_empty(&realm.second_factor),
     }))
 }
 
@@ -94,7 +90,7 @@ async fn get(c: Context) -> Result<Value> {
         };
         reply[row.names] = number.map_or_else(|| json!(value), Value::from);
     }
-    reply["digest"] = json!(text(&found.digest));
+    reply["digest"] = json!(non_empty(&found.digest));
     Ok(object(reply))
 }
 

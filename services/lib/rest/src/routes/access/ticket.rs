@@ -6,8 +6,11 @@ use quorate_proto::access::v1::{
 };
 use serde_json::{Value, json};
 
-use super::{realm_service, text};
-use crate::{Context, Param, Result, Route, reply::object};
+use super::realm_service;
+use crate::{
+    Context, Param, Result, Route,
+    reply::{non_empty, object},
+};
 
 /// The areas of `cap` in the reply to a login, with the prefixes of their privileges.
 const AREAS: [(&str, &[&str]); 7] = [
@@ -43,7 +46,7 @@ pub(super) fn routes() -> Vec<Route> {
 
 async fn log_in(c: Context) -> Result<Value> {
     let mut user = c.text("username");
-    if let Some(suffix) = c.str("realm").and_then(text).map(|realm| format!("@{realm}"))
+    if let Some(suffix) = c.str("realm").and_then(non_empty).map(|realm| format!("@{realm}"))
         && !user.ends_with(&suffix)
     {
         user += &suffix;
@@ -68,7 +71,7 @@ fn reply(login: &CreateTicketResponse) -> Value {
         "ticket": login.ticket,
         "CSRFPreventionToken": login.csrf_token,
         "cap": Value::Object(AREAS.into_iter().map(area).collect()),
-        "clustername": text(&login.cluster),
+        "clustername": non_empty(&login.cluster),
         "NeedTFA": login.needs_second_factor.then_some(1),
     }))
 }

@@ -5,10 +5,10 @@ use quorate_proto::access::v1::{
 };
 use serde_json::{Value, json};
 
-use super::{expire_param, expiry, only, optional, seconds, text, user_service};
+use super::{expire_param, expiry, only, optional, seconds, user_service};
 use crate::{
     Context, Param, Result, Route,
-    reply::{flag, object},
+    reply::{flag, non_empty, object},
 };
 
 const TOKEN: &str = "/access/users/{userid}/token/{tokenid}";
@@ -32,7 +32,7 @@ pub(super) fn entry(token: &Token) -> Value {
     object(json!({
         "privsep": flag(token.separate_privileges),
         "expire": seconds(token.expires),
-        "comment": text(&token.comment),
+        "comment": non_empty(&token.comment),
     }))
 }
 

@@ -6,10 +6,10 @@ use quorate_proto::access::v1::{
 };
 use serde_json::{Value, json};
 
-use super::{expire_param, expiry, only, optional, seconds, text, tokens, user_service};
+use super::{expire_param, expiry, only, optional, seconds, tokens, user_service};
 use crate::{
     Context, Error, Param, Result, Route,
-    reply::{flag, object},
+    reply::{flag, non_empty, object},
 };
 
 pub(super) fn routes() -> Vec<Route> {
@@ -43,10 +43,10 @@ fn entry(user: &User) -> Value {
     object(json!({
         "enable": flag(user.enabled),
         "expire": seconds(user.expires),
-        "firstname": text(&user.first_name),
-        "lastname": text(&user.last_name),
-        "email": text(&user.email),
-        "comment": text(&user.comment),
+        "firstname": non_empty(&user.first_name),
+        "lastname": non_empty(&user.last_name),
+        "email": non_empty(&user.email),
+        "comment": non_empty(&user.comment),
     }))
 }
 
@@ -57,7 +57,7 @@ async fn list(c: Context) -> Result<Value> {
         let mut entry = entry(user);
         entry["userid"] = user.id.as_str().into();
         entry["realm-type"] =
-            super::text(&user.realm_type).or(user.id.rsplit('@').next()).unwrap_or_default().into();
+            non_empty(&user.realm_type).or(user.id.rsplit('@').next()).unwrap_or_default().into();
         entry["groups"] = user.groups.join(",").into();
         if c.flag("full") {
             entry["tokens"] = user.tokens.iter().map(tokens::list_entry).collect();

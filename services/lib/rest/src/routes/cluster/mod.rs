@@ -26,14 +26,11 @@ use crate::{
 };
 
 pub(super) fn routes() -> Vec<Route> {
+    let max = Param::integer("max").min(1).describe("Default: 50.");
     let own = [
         metrics::route(),
         Route::get("/cluster/status", "Get the status of the cluster and its nodes.", status),
-        Route::get("/cluster/log", "Read the cluster log, newest first.", log).params([Param::integer(
-            "max",
-        )
-        .min(1)
-        .describe("Default: 50.")]),
+        Route::get("/cluster/log", "Read the cluster log, newest first.", log).params([max]),
         Route::get(
             "/cluster/nextid",
             "Get the lowest VMID that no guest has had; it is not reserved.",

@@ -44,10 +44,8 @@ pub(super) fn routes() -> Vec<Route> {
 
 /// The text of the file and its version, which is 0 if it does not exist.
 async fn read(c: &Context, linearizable: bool) -> Result<(String, u64)> {
-    match ConfigServiceClient::new(c.local())
-        .get(GetRequest { path: DATACENTER_CFG.into(), linearizable })
-        .await
-    {
+    let request = GetRequest { path: DATACENTER_CFG.into(), linearizable };
+    match ConfigServiceClient::new(c.local()).get(request).await {
         Err(status) if status.code() == Code::NotFound => Ok((String::new(), 0)),
         file => {
             let file = file?.into_inner();

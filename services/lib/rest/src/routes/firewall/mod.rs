@@ -18,10 +18,7 @@ use self::{
     Action::{Edit, Groups, Log, Macros, Read},
     read::View,
 };
-use crate::{Channel, Context, Param, Result, Route};
-
-/// The listing of a full file exceeds tonic's default of 4 MiB.
-const RESPONSE_MAX: usize = 64 << 20;
+use crate::{Channel, Context, MESSAGE_MAX, Param, Result, Route};
 
 /// The function of a route.
 #[derive(Clone, Copy)]
@@ -144,9 +141,10 @@ fn options(file: Kind) -> Vec<Param> {
     params
 }
 
-/// The files are in the config store, so the node that received the request serves them all.
+/// The files are in the config store, so the node that received the request serves them all. The listing of a full file
+/// exceeds tonic's default limit of 4 MiB.
 fn client(c: &Context) -> FirewallServiceClient<Channel> {
-    FirewallServiceClient::new(c.local()).max_decoding_message_size(RESPONSE_MAX)
+    FirewallServiceClient::new(c.local()).max_decoding_message_size(MESSAGE_MAX)
 }
 
 /// The name of the IP set or security group of a call.

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{client, key_field, position, section_name};
 use crate::{
     Context, Error, Result,
-    reply::object,
+    reply::{non_empty, object},
     routes::{journal, system},
 };
 
@@ -60,12 +60,10 @@ pub(super) async fn view(c: &Context, kind: Kind, path: String, view: View) -> R
     })
 }
 
-fn comment(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
-}
-
 fn header(key: &str, section: &Section) -> Value {
-    object(json!({ key: section.name, "comment": comment(&section.comment), "digest": section.list_digest }))
+    object(
+        json!({ key: section.name, "comment": non_empty(&section.comment), "digest": section.list_digest }),
+    )
 }
 
 fn options(file: Kind, section: &Section) -> Value {
@@ -131,7 +129,7 @@ fn reference(reference: &Reference, wanted: Option<&str>) -> Option<Value> {
         _ => return None,
     };
     let (name, scope) = (&reference.name, if reference.cluster { "dc" } else { "guest" });
-    let (word, comment) = (format!("{mark}{name}"), comment(&reference.comment));
+    let (word, comment) = (format!("{mark}{name}"), non_empty(&reference.comment));
     let reply = json!({ "type": kind, "name": name, "ref": word, "scope": scope, "comment": comment });
     wanted.is_none_or(|wanted| wanted == kind).then(|| object(reply))
 }
@@ -154,10 +152,5 @@ pub(super) async fn log(c: &Context) -> Result<Value> {
     let [since, until] = ["since", "until"].map(|name| c.int(name).map(journal::timestamp));
     let request = ReadFirewallLogRequest { vmid: c.vmid(), since, until };
     let log = system::client(c).read_firewall_log(request).await?.into_inner();
-    c.set_total(log.entries.len() as u64 + u64::from(log.truncated));
-    let lines = log.entries.iter().map(|entry| journal::line(c, entry));
-    let lines = log.truncated.then(|| journal::TRUNCATED.to_owned()).into_iter().chain(lines);
-    let limit = c.uint::<usize>("limit")?.filter(|limit| *limit > 0).unwrap_or(50);
-    let page = lines.enumerate().skip(c.uint("start")?.unwrap_or(0)).take(limit);
-    Ok(page.map(|(at, text)| json!({ "n": at + 1, "t": text })).collect())
+    journal::page(c, &log.entries, log.truncated)
 }

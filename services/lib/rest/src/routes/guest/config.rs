@@ -70,20 +70,17 @@ async fn get(c: Context, kind: Kind) -> Result<Value> {
 
 async fn pending(c: Context, kind: Kind) -> Result<Value> {
     let config = read(&c, kind, true).await?;
-    let typed =
-        |member, entries: &[quorate_proto::guest::v1::ConfigEntry]| -> Vec<(String, &'static str, Value)> {
-            entries
-                .iter()
-                .map(|one| (one.key.clone(), member, keys::to_json(kind, &one.key, &one.value)))
-                .collect()
-        };
-    let mut members = [typed("value", &config.entries), typed("pending", &config.pending)].concat();
-    members.extend(config.pending_deletions.into_iter().map(|key| (key, "delete", json!(1))));
-    members.push(("digest".to_owned(), "value", config.digest.into()));
-    let mut rows: BTreeMap<String, Value> = BTreeMap::new();
-    for (key, member, value) in members {
-        rows.entry(key).or_insert_with_key(|key| json!({ "key": key }))[member] = value;
+    let mut rows: BTreeMap<&str, Value> = BTreeMap::new();
+    let mut set = |key, member: &str, value: Value| {
+        rows.entry(key).or_insert_with(|| json!({ "key": key }))[member] = value;
+    };
+    for (member, entries) in [("value", &config.entries), ("pending", &config.pending)] {
+        for entry in entries {
+            set(entry.key.as_str(), member, keys::to_json(kind, &entry.key, &entry.value));
+        }
     }
+    config.pending_deletions.iter().for_each(|key| set(key.as_str(), "delete", json!(1)));
+    set("digest", "value", json!(config.digest));
     Ok(rows.into_values().collect())
 }
 

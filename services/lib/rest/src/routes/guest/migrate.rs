@@ -90,10 +90,8 @@ fn storage_param(kind: Kind) -> &'static str {
 }
 
 async fn mobility(c: &Context, kind: Kind) -> Result<GetMobilityResponse> {
-    Ok(guests(c)
-        .get_mobility(GetMobilityRequest { vmid: c.vmid(), r#type: kind.proto() })
-        .await?
-        .into_inner())
+    let request = GetMobilityRequest { vmid: c.vmid(), r#type: kind.proto() };
+    Ok(guests(c).get_mobility(request).await?.into_inner())
 }
 
 /// The effects of HA rules. They are advice, so they are omitted if had is down or the caller lacks `Sys.Audit`.

@@ -55,30 +55,16 @@ pub(super) fn node_routes() -> Vec<Route> {
 }
 
 async fn start(c: Context, kind: Kind) -> Result<Value> {
-    let (vmid, skip_lock, r#type) = (c.vmid(), c.flag("skiplock"), kind.proto());
-    task(
-        &c,
-        "GuestService/Start",
-        StartRequest {
-            vmid,
-            skip_lock,
-            r#type,
-            hand_to_ha: true,
-            timeout_ms: timeout_ms(&c),
-            ..Default::default()
-        },
-    )
-    .await
+    let (vmid, skip_lock, r#type, timeout_ms) = (c.vmid(), c.flag("skiplock"), kind.proto(), timeout_ms(&c));
+    let request =
+        StartRequest { vmid, skip_lock, r#type, hand_to_ha: true, timeout_ms, ..Default::default() };
+    task(&c, "GuestService/Start", request).await
 }
 
 async fn stop(c: Context, kind: Kind) -> Result<Value> {
     let (vmid, skip_lock, r#type) = (c.vmid(), c.flag("skiplock"), kind.proto());
-    task(
-        &c,
-        "GuestService/Stop",
-        StopRequest { vmid, skip_lock, r#type, hand_to_ha: true, ..Default::default() },
-    )
-    .await
+    let request = StopRequest { vmid, skip_lock, r#type, hand_to_ha: true, ..Default::default() };
+    task(&c, "GuestService/Stop", request).await
 }
 
 async fn shutdown(c: Context, kind: Kind) -> Result<Value> {
@@ -104,12 +90,8 @@ async fn reset(c: Context) -> Result<Value> {
 }
 
 async fn suspend(c: Context) -> Result<Value> {
-    task(
-        &c,
-        "GuestService/SuspendGuest",
-        SuspendGuestRequest { vmid: c.vmid(), skip_lock: c.flag("skiplock") },
-    )
-    .await
+    let request = SuspendGuestRequest { vmid: c.vmid(), skip_lock: c.flag("skiplock") };
+    task(&c, "GuestService/SuspendGuest", request).await
 }
 
 async fn resume(c: Context) -> Result<Value> {
@@ -123,10 +105,6 @@ async fn start_all(c: Context) -> Result<Value> {
 
 async fn stop_all(c: Context) -> Result<Value> {
     let force_stop = c.bool("force-stop").unwrap_or(true);
-    task(
-        &c,
-        "GuestService/StopAll",
-        StopAllRequest { vmids: vmids(&c)?, timeout_ms: timeout_ms(&c), force_stop },
-    )
-    .await
+    let request = StopAllRequest { vmids: vmids(&c)?, timeout_ms: timeout_ms(&c), force_stop };
+    task(&c, "GuestService/StopAll", request).await
 }

@@ -64,20 +64,12 @@ async fn create(c: Context, kind: Kind) -> Result<Value> {
 
 async fn delete(c: Context, kind: Kind) -> Result<Value> {
     let (vmid, name, r#type) = (c.vmid(), c.text("snapname"), kind.proto());
-    task(
-        &c,
-        "GuestService/DeleteSnapshot",
-        DeleteSnapshotRequest { vmid, name, force: c.flag("force"), r#type },
-    )
-    .await
+    let request = DeleteSnapshotRequest { vmid, name, force: c.flag("force"), r#type };
+    task(&c, "GuestService/DeleteSnapshot", request).await
 }
 
 async fn roll_back(c: Context, kind: Kind) -> Result<Value> {
     let (vmid, name, r#type) = (c.vmid(), c.text("snapname"), kind.proto());
-    task(
-        &c,
-        "GuestService/RollbackSnapshot",
-        RollbackSnapshotRequest { vmid, name, start: c.flag("start"), r#type },
-    )
-    .await
+    let request = RollbackSnapshotRequest { vmid, name, start: c.flag("start"), r#type };
+    task(&c, "GuestService/RollbackSnapshot", request).await
 }

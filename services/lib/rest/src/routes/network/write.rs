@@ -81,10 +81,8 @@ fn settings(c: &Context) -> Result<Settings> {
         match (address.as_deref(), netmask.as_deref().unwrap_or_default()) {
             (Some(""), "") => {}
             _ if !cidr.is_empty() => {
-                return Err(Error::param(
-                    cidr_key,
-                    format!("conflicts with {address_key} and {netmask_key}"),
-                ));
+                let message = format!("conflicts with {address_key} and {netmask_key}");
+                return Err(Error::param(cidr_key, message));
             }
             (None | Some(""), _) => {
                 return Err(Error::param(address_key, format!("required with {netmask_key}")));
