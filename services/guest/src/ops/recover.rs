@@ -38,11 +38,7 @@ use crate::{
     guests::Guests,
     ops::{
         cloud_init,
-        configure::{
-            change::{apply_changes, check_changes, keeping_volumes, revert_pending},
-            container::resolve_container_value,
-            vm::resolve_value,
-        },
+        configure::change::{apply_changes, check_changes, keeping_volumes, resolve_entries, revert_pending},
         disk::templates,
     },
 };
@@ -121,25 +117,7 @@ pub(crate) async fn set_offline_config(
     }
     check_config(vmid, &loaded.config, Intent::Configure, Caller::user(request.skip_lock))?;
     check_digest(vmid, loaded, &request.digest)?;
-    let mut resolved = Vec::new();
-    for ConfigEntry { key, value } in entries {
-        let value = match loaded.kind {
-            GuestKind::Vm => {
-                resolve_value(guests, vmid, key, value, &guests.volumes.journal.begin(vmid)).await?
-            }
-            GuestKind::Container => {
-                resolve_container_value(
-                    guests,
-                    vmid,
-                    &loaded.config,
-                    (key, value),
-                    &guests.volumes.journal.begin(vmid),
-                )
-                .await?
-            }
-        };
-        resolved.push((key.as_str(), value));
-    }
+    let resolved = resolve_entries(guests, loaded, entries, &guests.volumes.journal.begin(vmid)).await?;
     let mut transaction = Transaction::default();
     let changes_hardware =
         entries.iter().map(|it| &it.key).chain(delete).any(|key| !keys::takes_effect_at_once(key));

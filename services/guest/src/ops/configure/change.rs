@@ -129,6 +129,26 @@ pub(crate) async fn drop_repeated_mounts(
     Ok(())
 }
 
+/// Completes the values of a change, such as a NIC's MAC address. New volumes belong to `operation`.
+pub(crate) async fn resolve_entries<'a>(
+    guests: &Guests,
+    loaded: &LoadedConfig,
+    entries: &'a [ConfigEntry],
+    operation: &Operation,
+) -> Result<Vec<(&'a str, String)>, Error> {
+    let (vmid, mut resolved) = (operation.vmid(), Vec::new());
+    for ConfigEntry { key, value } in entries {
+        let value = match loaded.kind {
+            GuestKind::Vm => resolve_value(guests, vmid, key, value, operation).await,
+            GuestKind::Container => {
+                resolve_container_value(guests, vmid, &loaded.config, (key, value), operation).await
+            }
+        };
+        resolved.push((key.as_str(), value?));
+    }
+    Ok(resolved)
+}
+
 /// Like [`set_config`], and discards the pending changes of the keys in `revert`.
 pub(crate) async fn change_config(
     guests: &Arc<Guests>,
@@ -144,9 +164,7 @@ pub(crate) async fn change_config(
     check_changes(&guest, entries, delete, revert)?;
     guest.check_digest(expected_digest)?;
     let changed = entries.iter().map(|entry| &entry.key).chain(delete).chain(revert).collect::<Vec<_>>();
-    guestd_registry::engine::check_settled(guests, vmid, &guest.config, |key| {
-        changed.iter().any(|one| *one == key)
-    })?;
+    engine::check_settled(guests, vmid, &guest.config, |key| changed.iter().any(|one| *one == key))?;
     let is_running = guests.is_running(vmid);
     let template = entries.iter().rfind(|entry| entry.key == "template");
     let deletes_template = delete.iter().any(|key| key == "template").then_some(false);
@@ -156,16 +174,7 @@ pub(crate) async fn change_config(
         check_template_change(guests, vmid, &guest.config, is_template).await?;
     }
     let imported = operation.record().volumes;
-    let mut resolved = Vec::new();
-    for ConfigEntry { key, value } in entries {
-        let value = match guest.kind {
-            GuestKind::Vm => resolve_value(guests, vmid, key, value, operation).await,
-            GuestKind::Container => {
-                resolve_container_value(guests, vmid, &guest.config, (key, value), operation).await
-            }
-        };
-        resolved.push((key.as_str(), value?));
-    }
+    let resolved = resolve_entries(guests, &guest, entries, operation).await?;
     let allocated = Vec::from_iter(&operation.record().volumes - &imported);
     let before = guest.config.clone();
     revert_pending(&mut guest.config, revert);

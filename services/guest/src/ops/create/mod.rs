@@ -26,6 +26,7 @@ use crate::{
     error::{Error, RegistryError},
     guests::{Guests, Task},
     ops::{
+        kind_of,
         power::start::{self, StartOptions},
         setup,
     },
@@ -43,7 +44,7 @@ pub(crate) async fn create(
     access: Access,
     mut request: api::CreateRequest,
 ) -> Result<api::CreateResponse, Error> {
-    let kind = kind_of(&request);
+    let kind = kind_of(request.r#type());
     let steps = take_setup(&mut request, kind)?;
     let abandoned = quorate_task::cancellation();
     let with = |vmid: Vmid| api::CreateRequest { vmid: vmid.get(), ..request.clone() };
@@ -67,13 +68,9 @@ pub(crate) async fn create(
     Ok(api::CreateResponse { status: Some(status), warnings })
 }
 
-fn kind_of(request: &api::CreateRequest) -> GuestKind {
-    if request.r#type() == api::GuestType::Container { GuestKind::Container } else { GuestKind::Vm }
-}
-
 /// Adds the keys that every new guest gets, unless the request has them. `cpu_flags` are those of the host.
 fn add_initial_values(request: &mut api::CreateRequest, cpu_flags: &[String]) {
-    for (key, value) in schema(kind_of(request)).initial_values() {
+    for (key, value) in schema(kind_of(request.r#type())).initial_values() {
         let value = if key == "cpu" { cpu::level_for_host(value, cpu_flags) } else { Some(value) };
         if let Some(value) = value.filter(|_| request.entries.iter().all(|entry| entry.key != key)) {
             request.entries.push(api::ConfigEntry { key: key.to_owned(), value: value.to_owned() });
@@ -108,7 +105,7 @@ pub(crate) async fn create_as(
     let vmid = Vmid::try_from(request.vmid)?;
     access.check_vmid(guests, vmid).await?;
     access.check_volumes(guests, &request.entries).await?;
-    let kind = kind_of(&request);
+    let kind = kind_of(request.r#type());
     let (plan, origin) = match kind {
         GuestKind::Vm => (Plan::Vm(vm::plan(guests, &request.entries).await?), String::new()),
         GuestKind::Container => {
