@@ -24,9 +24,34 @@ enum ValueSyntax {
     Nothing,
 }
 
+/// Declares a boolean option as Proxmox VE has them, `--name` or `--name 0|1`. In a derive, write `#[arg(long, boolean())]`.
+pub(crate) trait BooleanArg {
+    /// For an `Option<bool>`, which is `None` unless the option is given.
+    fn boolean(self) -> Self;
+
+    /// For a `bool` that is false unless the option is given.
+    fn boolean_off_by_default(self) -> Self;
+}
+
+impl BooleanArg for clap::Arg {
+    fn boolean(self) -> Self {
+        self.action(clap::ArgAction::Set)
+            .value_name("0|1")
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("1")
+            .value_parser(clap::builder::BoolishValueParser::new())
+            .hide_possible_values(true)
+    }
+
+    fn boolean_off_by_default(self) -> Self {
+        self.boolean().default_value("false").hide_default_value(true)
+    }
+}
+
 /// The options that a command line may contain.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
+pub(crate) struct Options {
     /// Every spelling without dashes, with `-` between words; the spelling that clap knows, and what it takes.
     spellings: BTreeMap<String, (String, ValueSyntax)>,
     /// The short options whose value is the next argument.
@@ -47,8 +72,7 @@ impl Options {
     /// Collects the options of a command and of all commands below it.
     ///
     /// Options that are given to a command for those below it are known there after [`clap::Command::build`].
-    #[must_use]
-    pub fn of(command: &clap::Command) -> Self {
+    pub(crate) fn of(command: &clap::Command) -> Self {
         let mut options = Self::default();
         for argument in command.get_arguments() {
             let takes = if argument.is_require_equals_set() {
@@ -79,8 +103,7 @@ impl Options {
     }
 
     /// The arguments in clap's spelling. What is no known option is left alone, and so is all after `--`.
-    #[must_use]
-    pub fn normalise(&self, arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    pub(crate) fn normalise(&self, arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
         let mut arguments = arguments.into_iter().peekable();
         let mut line = Line { arguments: arguments.next().into_iter().collect(), ..Line::default() };
         let mut command = self;

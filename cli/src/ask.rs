@@ -17,7 +17,22 @@ pub(crate) fn ask(question: &str) -> Result<String, Error> {
     write!(stderr, "{}", printable_lines(question))?;
     stderr.flush()?;
     let mut line = String::new();
-    let read = stdin.lock().read_line(&mut line);
-    read.map_err(|source| Error::ReadInput { path: "/dev/stdin".into(), source })?;
+    stdin.lock().read_line(&mut line).map_err(Error::unreadable("/dev/stdin"))?;
     Ok(line)
+}
+
+/// Asks a question that must be answered with `y` or `yes`.
+///
+/// # Errors
+/// [`Error::NotConfirmed`] for any other answer, and those of [`ask`].
+pub(crate) async fn confirm(question: String) -> Result<(), Error> {
+    let line = blocking(move || ask(&question)).await?;
+    if matches!(line.trim(), "y" | "yes") { Ok(()) } else { Err(Error::NotConfirmed) }
+}
+
+/// Waits for the user on another thread, so that the connection to the gateway stays alive.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Error::Start(error.into()))?
 }

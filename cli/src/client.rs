@@ -46,7 +46,7 @@ const GATEWAY: &str = "gatewayd";
 
 /// Calls to the daemons of one node.
 #[derive(Clone)]
-pub struct Client {
+pub(crate) struct Client {
     channel: DaemonChannel,
     /// For the config store: to configd itself, unless the command is for another node.
     store: DaemonChannel,
@@ -58,8 +58,7 @@ pub struct Client {
 
 impl Client {
     /// A client of the node below the root; nothing is connected before the first call. Needs a runtime.
-    #[must_use]
-    pub fn new(global: &Global) -> Self {
+    pub(crate) fn new(global: &Global) -> Self {
         let root = Root::new(&global.root);
         let socket = root.socket(GATEWAY);
         let gateway = daemon_channel(&root, GATEWAY);
@@ -71,147 +70,130 @@ impl Client {
     }
 
     /// The channel to the gateway, for services that have no accessor here.
-    #[must_use]
-    pub fn channel(&self) -> DaemonChannel {
+    pub(crate) fn channel(&self) -> DaemonChannel {
         self.channel.clone()
     }
 
     /// Who may log in.
-    #[must_use]
-    pub fn access(&self) -> AccessServiceClient<DaemonChannel> {
+    pub(crate) fn access(&self) -> AccessServiceClient<DaemonChannel> {
         AccessServiceClient::new(self.channel.clone())
     }
 
     /// Examining the cluster.
-    #[must_use]
-    pub fn diagnostics(&self) -> DiagnosticsServiceClient<DaemonChannel> {
+    pub(crate) fn diagnostics(&self) -> DiagnosticsServiceClient<DaemonChannel> {
         DiagnosticsServiceClient::new(self.channel.clone())
     }
 
     /// Where the files of the node are.
-    #[must_use]
-    pub fn root(&self) -> Root {
+    pub(crate) fn root(&self) -> Root {
         Root::new(&self.global.root)
     }
 
     /// The life cycle of the cluster.
-    #[must_use]
-    pub fn cluster(&self) -> ClusterServiceClient<DaemonChannel> {
+    pub(crate) fn cluster(&self) -> ClusterServiceClient<DaemonChannel> {
         ClusterServiceClient::new(self.channel.clone())
     }
 
     /// The replicated tree.
-    #[must_use]
-    pub fn config(&self) -> ConfigServiceClient<DaemonChannel> {
+    pub(crate) fn config(&self) -> ConfigServiceClient<DaemonChannel> {
         ConfigServiceClient::new(self.store.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
     /// The typed client of the config store, for paged listings and watches.
-    #[must_use]
-    pub fn store(&self) -> ConfigStore {
+    pub(crate) fn store(&self) -> ConfigStore {
         ConfigStore::new(self.store.clone())
     }
 
     /// What nodes tell each other beside the tree.
-    #[must_use]
-    pub fn status(&self) -> StatusServiceClient<DaemonChannel> {
+    pub(crate) fn status(&self) -> StatusServiceClient<DaemonChannel> {
         StatusServiceClient::new(self.store.clone())
     }
 
     /// What the replicated tree was before.
-    #[must_use]
-    pub fn history(&self) -> HistoryServiceClient<DaemonChannel> {
+    pub(crate) fn history(&self) -> HistoryServiceClient<DaemonChannel> {
         HistoryServiceClient::new(self.store.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
     /// The virtual machines of this node.
-    #[must_use]
-    pub fn guests(&self) -> GuestServiceClient<DaemonChannel> {
+    pub(crate) fn guests(&self) -> GuestServiceClient<DaemonChannel> {
         GuestServiceClient::new(self.channel.clone())
     }
 
     /// The containers of this node.
-    #[must_use]
-    pub fn containers(&self) -> ContainerServiceClient<DaemonChannel> {
+    pub(crate) fn containers(&self) -> ContainerServiceClient<DaemonChannel> {
         ContainerServiceClient::new(self.channel.clone())
     }
 
     /// The firewall of this node.
-    #[must_use]
-    pub fn firewall(&self) -> FirewallServiceClient<DaemonChannel> {
+    pub(crate) fn firewall(&self) -> FirewallServiceClient<DaemonChannel> {
         FirewallServiceClient::new(self.channel.clone())
     }
 
     /// Archives of virtual machines.
-    #[must_use]
-    pub fn archives(&self) -> BackupServiceClient<DaemonChannel> {
+    pub(crate) fn archives(&self) -> BackupServiceClient<DaemonChannel> {
         BackupServiceClient::new(self.channel.clone())
     }
 
     /// Guests on their way.
-    #[must_use]
-    pub fn migrations(&self) -> MigrationServiceClient<DaemonChannel> {
+    pub(crate) fn migrations(&self) -> MigrationServiceClient<DaemonChannel> {
         MigrationServiceClient::new(self.channel.clone())
     }
 
     /// High availability.
-    #[must_use]
-    pub fn ha(&self) -> HaServiceClient<DaemonChannel> {
+    pub(crate) fn ha(&self) -> HaServiceClient<DaemonChannel> {
         HaServiceClient::new(self.channel.clone())
     }
 
     /// The ring.
-    #[must_use]
-    pub fn membership(&self) -> MembershipServiceClient<DaemonChannel> {
+    pub(crate) fn membership(&self) -> MembershipServiceClient<DaemonChannel> {
         MembershipServiceClient::new(self.channel.clone())
     }
 
     /// The votes.
-    #[must_use]
-    pub fn quorum(&self) -> QuorumServiceClient<DaemonChannel> {
+    pub(crate) fn quorum(&self) -> QuorumServiceClient<DaemonChannel> {
         QuorumServiceClient::new(self.channel.clone())
     }
 
     /// A request that must be answered within `--timeout`: all requests of a command together.
-    pub fn request<T>(&self, message: T) -> Request<T> {
+    pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let elapsed = self.began.get_or_init(Instant::now).elapsed();
         deadline(message, self.global.timeout().saturating_sub(elapsed).max(LAST))
     }
 
     /// A request that reaches a storage. By default it outlasts guestd's deadlines, whose errors name the storage.
-    pub fn storage_request<T>(&self, message: T) -> Request<T> {
-        deadline(message, self.timeout_or(Duration::from_secs(180)))
+    pub(crate) fn storage_request<T>(&self, message: T) -> Request<T> {
+        self.slow_request(message, Duration::from_secs(180))
+    }
+
+    /// A request with a deadline of its own: `--timeout` if that is given, and otherwise `default`.
+    pub(crate) fn slow_request<T>(&self, message: T, default: Duration) -> Request<T> {
+        deadline(message, self.timeout_or(default))
     }
 
     /// The same client, whose next request begins a new `--timeout`: for a command of many steps.
-    #[must_use]
-    pub fn with_new_deadline(&self) -> Self {
+    pub(crate) fn with_new_deadline(&self) -> Self {
         Self { began: Arc::default(), ..self.clone() }
     }
 
     /// The same client with another default for `--timeout`.
-    #[must_use]
-    pub fn with_default_timeout(&self, timeout: Duration) -> Self {
+    pub(crate) fn with_default_timeout(&self, timeout: Duration) -> Self {
         let global = Global { timeout: Some(self.timeout_or(timeout)), ..self.global.clone() };
         Self { global, ..self.clone() }
     }
 
     /// `--timeout`, or another time than usual if it is not given.
-    #[must_use]
-    pub fn timeout_or(&self, timeout: Duration) -> Duration {
+    pub(crate) fn timeout_or(&self, timeout: Duration) -> Duration {
         self.global.timeout.unwrap_or(timeout)
     }
 
     /// `--timeout`, if it is given.
-    #[must_use]
-    pub fn timeout(&self) -> Option<Duration> {
+    pub(crate) fn timeout(&self) -> Option<Duration> {
         self.global.timeout
     }
 
     /// Distinguishes a gateway that is unreachable or silent from a call that has failed. [`block_on`] applies this to the
     /// error of every command, so only a command that prints an error itself needs it.
-    #[must_use]
-    pub fn explain(&self, error: impl Into<Error>) -> Error {
+    pub(crate) fn explain(&self, error: impl Into<Error>) -> Error {
         let socket = self.socket.clone();
         match error.into() {
             // Only a status that was made on this side has a cause in this process.
@@ -230,7 +212,7 @@ impl Client {
 ///
 /// # Errors
 /// The command's own, and [`Error::Start`] if the process cannot be set up.
-pub fn block_on<T>(
+pub(crate) fn block_on<T>(
     global: &Global,
     name: &str,
     command: impl AsyncFnOnce(&Client) -> Result<T, Error>,

@@ -23,7 +23,7 @@ const UNKNOWN_OUTCOME: &str = "the outcome is unknown: the change may have been 
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub(crate) enum Error {
     /// The command has printed its result, which calls for this exit status. Nothing more is printed.
     #[error("the command has ended with status {}", .0.code())]
     Reported(crate::exit::Exit),
@@ -178,26 +178,28 @@ impl From<quorate_client::Error> for Error {
 
 impl Error {
     /// A deadline of the command itself has passed. Its reason distinguishes it from a gateway that is silent.
-    #[must_use]
-    pub fn timed_out(message: String) -> Self {
+    pub(crate) fn timed_out(message: String) -> Self {
         quorate_daemon::status::plain(Code::DeadlineExceeded, Reason::DeadlineExceeded, message).into()
     }
 
+    /// For `map_err` on reading an input of the command.
+    pub(crate) fn unreadable(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::ReadInput { path: path.into(), source }
+    }
+
     /// One invalid parameter.
-    pub fn invalid(problem: impl Into<String>) -> Self {
+    pub(crate) fn invalid(problem: impl Into<String>) -> Self {
         Self::Parameters(vec![problem.into()])
     }
 
     /// Whether the reader of the output is gone: the command has done its work.
-    #[must_use]
-    pub fn is_broken_pipe(&self) -> bool {
+    pub(crate) fn is_broken_pipe(&self) -> bool {
         matches!(self, Self::WriteOutput(error) if error.kind() == io::ErrorKind::BrokenPipe)
     }
 
     /// The same; but where something does not exist, and directories on the way to the path were not to be made, with
     /// the way to have them made.
-    #[must_use]
-    pub fn hinting_at_parents(self, may_lack_parents: bool) -> Self {
+    pub(crate) fn hinting_at_parents(self, may_lack_parents: bool) -> Self {
         match self {
             Self::Call(status) if may_lack_parents && status.code() == Code::NotFound => {
                 Self::ParentMissing(status)
@@ -207,8 +209,7 @@ impl Error {
     }
 
     /// The error as it is printed by a command that may have changed something.
-    #[must_use]
-    pub fn report_of_change(&self) -> Report {
+    pub(crate) fn report_of_change(&self) -> Report {
         let mut report = self.report();
         let unknown = match self {
             Self::Silent { .. } | Self::Broken(_) => true,
@@ -229,8 +230,7 @@ impl Error {
     }
 
     /// The error as it is printed.
-    #[must_use]
-    pub fn report(&self) -> Report {
+    pub(crate) fn report(&self) -> Report {
         let message = self.to_string();
         let report =
             |reason: Reason, details: Vec<String>| Report { reason: reason.into(), message, details };
@@ -240,7 +240,7 @@ impl Error {
                 report(Reason::GatewayUnreachable, gateway_details(socket, status))
             }
             Self::Silent { socket } => report(Reason::DeadlineExceeded, silent_details(socket)),
-            Self::Broken(status) => report(Reason::ConnectionBroken, broken_details(status)),
+            Self::Broken(status) => report(Reason::ConnectionBroken, vec![format!("cause: {}", innermost(status)), "next: pvecm status".into()]),
             Self::Call(status) => Report::of_status(status),
             Self::NotClustered => report(Reason::NotClustered, next_to_be_clustered()),
             Self::NoRing { reason } => {
@@ -315,10 +315,6 @@ fn silent_details(socket: &Path) -> Vec<String> {
     vec![gateway_log(socket).map_or_else(|| why.to_owned(), |log| format!("{why}; see {}", log.display()))]
 }
 
-fn broken_details(status: &Status) -> Vec<String> {
-    vec![format!("cause: {}", innermost(status)), "next: pvecm status".into()]
-}
-
 fn next_to_be_clustered() -> Vec<String> {
     vec!["next: pvecm create NAME".into(), "  or: pvecm add ADDRESS --token TOKEN".into()]
 }
@@ -348,13 +344,13 @@ fn innermost(status: &Status) -> String {
 
 /// An error as the user sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
+pub(crate) struct Report {
     /// Upper-case words joined by `_`: stable, for programs and for looking it up.
-    pub reason: String,
+    pub(crate) reason: String,
     /// One sentence: what failed.
-    pub message: String,
+    pub(crate) message: String,
     /// Why, with numbers; what state things are in; what to do next. One line each.
-    pub details: Vec<String>,
+    pub(crate) details: Vec<String>,
 }
 
 impl Report {

@@ -10,7 +10,7 @@ use crate::error::Error;
 
 /// How a command ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exit {
+pub(crate) enum Exit {
     /// It did what was asked; `status`: the node is quorate.
     Success,
     /// `status`, `nodes` and `expected`: the engine cannot be reached or refuses.
@@ -30,13 +30,12 @@ impl Exit {
     ///
     /// # Errors
     /// [`Error::Reported`].
-    pub const fn unless(self, is_good: bool) -> Result<(), Error> {
+    pub(crate) const fn unless(self, is_good: bool) -> Result<(), Error> {
         if is_good { Ok(()) } else { Err(Error::Reported(self)) }
     }
 
     /// The number that the calling process sees.
-    #[must_use]
-    pub const fn code(self) -> u8 {
+    pub(crate) const fn code(self) -> u8 {
         match self {
             Self::Success => 0,
             Self::EngineFailed => 1,

@@ -4,10 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use quorate_types::NodeName;
 
-use crate::{
-    output::Format,
-    time::{DurationError, parse_duration},
-};
+use crate::{output::Format, time::parse_duration};
 
 /// Time for an answer when nothing else is asked for.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -15,13 +12,13 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Options of every command.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Global options")]
-pub struct Global {
+pub(crate) struct Global {
     /// Root directory of the node
     #[arg(long, global = true, env = "QUORATE_ROOT", default_value = "/", value_name = "DIR")]
-    pub root: PathBuf,
+    pub(crate) root: PathBuf,
     /// Run the command on another cluster node, through this node's gateway
     #[arg(long, global = true, value_name = "NODE")]
-    pub at: Option<NodeName>,
+    pub(crate) at: Option<NodeName>,
     /// Output format
     #[arg(
         short = 'o',
@@ -32,20 +29,15 @@ pub struct Global {
         default_value_t,
         value_name = "FORMAT"
     )]
-    pub output: Format,
+    pub(crate) output: Format,
     /// Maximum time to wait for a response, such as 500ms, 10s or 2m [default: 10s; add: 2m; cfg watch: none]
-    #[arg(long, global = true, value_parser = parse_timeout, value_name = "DURATION")]
-    pub timeout: Option<Duration>,
-}
-
-fn parse_timeout(text: &str) -> Result<Duration, DurationError> {
-    parse_duration(text)
+    #[arg(long, global = true, value_parser = parse_duration, value_name = "DURATION")]
+    pub(crate) timeout: Option<Duration>,
 }
 
 impl Global {
     /// The time for an answer.
-    #[must_use]
-    pub fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(TIMEOUT)
     }
 }

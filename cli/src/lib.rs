@@ -16,6 +16,7 @@
 //! - `output.rs`: text or JSON on standard output; a closed pipe is not an error
 //! - `error.rs`, `exit.rs`: errors as `error[REASON]: message`, and exit statuses
 //! - `time.rs`, `number.rs`: parsing and formatting of times, durations and numbers
+//! - `input.rs`: reads the files that a command sends
 //! - `password.rs`: reads a new password from the terminal or standard input
 //! - `usage.rs`: reports all invalid arguments at once
 //! - `program.rs`: the shared `main` of the tools
@@ -36,36 +37,37 @@
 //!
 //! Source: pvecm(1) of Proxmox VE.
 
-pub mod archive;
-pub mod args;
+mod archive;
+mod args;
 mod ask;
-pub mod client;
+mod client;
 mod dispatch;
-pub mod error;
-pub mod exit;
-pub mod firewall;
-pub mod global;
-pub mod ha;
+mod error;
+mod exit;
+mod firewall;
+mod global;
+mod ha;
+mod input;
 mod key_help;
-pub mod number;
-pub mod output;
+mod number;
+mod output;
 mod password;
-pub mod pct;
+mod pct;
 mod prefix;
 mod procedure;
 mod program;
-pub mod pveam;
-pub mod pvecm;
-pub mod pvenode;
-pub mod pvereport;
-pub mod pvesh;
-pub mod pvesm;
-pub mod pvesr;
-pub mod pveum;
-pub mod pveversion;
-pub mod qm;
+mod pveam;
+mod pvecm;
+mod pvenode;
+mod pvereport;
+mod pvesh;
+mod pvesm;
+mod pvesr;
+mod pveum;
+mod pveversion;
+mod qm;
 mod task;
-pub mod time;
+mod time;
 mod usage;
 
 pub use dispatch::main;

@@ -2,48 +2,24 @@
 
 use std::{fmt::Display, ops::RangeInclusive, str::FromStr};
 
-/// Text that is no number of the range.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid value '{text}': expected an integer from {min} to {max}")]
-pub struct NumberError {
-    text: String,
-    min: String,
-    max: String,
-}
-
-fn within<N: FromStr + PartialOrd + Display>(
-    text: &str,
-    range: &RangeInclusive<N>,
-) -> Result<N, NumberError> {
+fn within<N: FromStr + PartialOrd + Display>(text: &str, range: &RangeInclusive<N>) -> Result<N, String> {
     let number = text.parse().ok().filter(|number| range.contains(number));
-    number.ok_or_else(|| NumberError {
-        text: text.to_owned(),
-        min: range.start().to_string(),
-        max: range.end().to_string(),
-    })
+    let (min, max) = (range.start(), range.end());
+    number.ok_or_else(|| format!("invalid value '{text}': expected an integer from {min} to {max}"))
 }
 
 /// Reads a number from 1: a node id, votes.
-///
-/// # Errors
-/// [`NumberError`].
-pub fn positive(text: &str) -> Result<u32, NumberError> {
+pub(crate) fn positive(text: &str) -> Result<u32, String> {
     within(text, &(1..=u32::MAX))
 }
 
 /// Reads a number from 0.
-///
-/// # Errors
-/// [`NumberError`].
-pub fn count(text: &str) -> Result<u32, NumberError> {
+pub(crate) fn count(text: &str) -> Result<u32, String> {
     within(text, &(0..=u32::MAX))
 }
 
 /// Reads a version of the tree.
-///
-/// # Errors
-/// [`NumberError`].
-pub fn version(text: &str) -> Result<u64, NumberError> {
+pub(crate) fn version(text: &str) -> Result<u64, String> {
     within(text, &(0..=u64::MAX))
 }
 
@@ -56,7 +32,7 @@ mod tests {
     #[test]
     fn what_is_no_number_of_the_range_is_told_with_the_range() {
         for bad in ["0", "-1", "x", "", "1.5", "4294967296"] {
-            let text = positive(bad).unwrap_err().to_string();
+            let text = positive(bad).unwrap_err();
             assert_eq!(text, format!("invalid value '{bad}': expected an integer from 1 to 4294967295"));
         }
         assert_eq!(

@@ -16,7 +16,7 @@ use crate::error::Error;
 
 /// What the answer should look like.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
-pub enum Format {
+pub(crate) enum Format {
     /// Human-readable text, compatible with parsers of the original tool's output
     #[default]
     Text,
@@ -25,20 +25,19 @@ pub enum Format {
 }
 
 /// Writes answers to a stream in the format that was asked for.
-pub struct Output<'a> {
+pub(crate) struct Output<'a> {
     format: Format,
     out: &'a mut dyn Write,
 }
 
 impl<'a> Output<'a> {
     /// An output in this format to this stream.
-    pub fn new(format: Format, out: &'a mut dyn Write) -> Self {
+    pub(crate) fn new(format: Format, out: &'a mut dyn Write) -> Self {
         Self { format, out }
     }
 
     /// Whether JSON was asked for.
-    #[must_use]
-    pub fn is_json(&self) -> bool {
+    pub(crate) fn is_json(&self) -> bool {
         self.format == Format::Json
     }
 
@@ -46,40 +45,49 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// When the stream refuses.
-    pub fn answer(&mut self, document: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Error> {
+    pub(crate) fn answer(
+        &mut self,
+        document: &impl Serialize,
+        text: impl FnOnce() -> String,
+    ) -> Result<(), Error> {
         match self.format {
-            Format::Text => self.out.write_all(printable_lines(&text()).as_bytes())?,
-            Format::Json => {
-                self.out.write_all(
-                    printable_json(&serde_json::to_string_pretty(document).map_err(io::Error::from)?)
-                        .as_bytes(),
-                )?;
-                self.out.write_all(b"\n")?;
-            }
+            Format::Text => self.raw(printable_lines(&text()).as_bytes()),
+            Format::Json => self.json(serde_json::to_string_pretty(document)),
         }
-        Ok(self.out.flush()?)
+    }
+
+    /// Prints the answer of a command that has nothing to report: no text, or an empty JSON object.
+    ///
+    /// # Errors
+    /// When the stream refuses.
+    pub(crate) fn done(&mut self) -> Result<(), Error> {
+        self.answer(&serde_json::json!({}), String::new)
     }
 
     /// Prints one element of a stream on one line, at once.
     ///
     /// # Errors
     /// When the stream refuses.
-    pub fn line(&mut self, document: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Error> {
+    pub(crate) fn line(
+        &mut self,
+        document: &impl Serialize,
+        text: impl FnOnce() -> String,
+    ) -> Result<(), Error> {
         match self.format {
-            Format::Text => self.out.write_all(printable_lines(&text()).as_bytes())?,
-            Format::Json => self.out.write_all(
-                printable_json(&serde_json::to_string(document).map_err(io::Error::from)?).as_bytes(),
-            )?,
+            Format::Text => self.raw(format!("{}\n", printable_lines(&text())).as_bytes()),
+            Format::Json => self.json(serde_json::to_string(document)),
         }
-        self.out.write_all(b"\n")?;
-        Ok(self.out.flush()?)
+    }
+
+    fn json(&mut self, json: serde_json::Result<String>) -> Result<(), Error> {
+        self.raw(format!("{}\n", printable_json(&json.map_err(io::Error::from)?)).as_bytes())
     }
 
     /// Prints the content of a file: as it is, unless standard output is a terminal.
     ///
     /// # Errors
     /// When the stream refuses.
-    pub fn file(&mut self, bytes: &[u8]) -> Result<(), Error> {
+    pub(crate) fn file(&mut self, bytes: &[u8]) -> Result<(), Error> {
         if io::stdout().is_terminal() {
             return self.raw(printable_lines(&String::from_utf8_lossy(bytes)).as_bytes());
         }
@@ -90,26 +98,55 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// When the stream refuses.
-    pub fn raw(&mut self, bytes: &[u8]) -> Result<(), Error> {
+    pub(crate) fn raw(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.out.write_all(bytes)?;
         Ok(self.out.flush()?)
     }
 }
 
 /// Prints remarks to standard error, one per line; remarks that cannot be printed are lost.
-pub fn remark(kind: &str, text: &str) {
+pub(crate) fn remark(kind: &str, text: &str) {
     let _ = io::stderr().write_all(printable_lines(&format!("{kind}: {text}\n")).as_bytes());
 }
 
+/// Prints a warning to standard error.
+pub(crate) fn warn(text: impl AsRef<str>) {
+    remark("warning", text.as_ref());
+}
+
+/// Prints a note to standard error.
+pub(crate) fn note(text: impl AsRef<str>) {
+    remark("note", text.as_ref());
+}
+
+/// Prints each of the texts as a warning.
+pub(crate) fn warn_all(warnings: &[String]) {
+    warnings.iter().for_each(warn);
+}
+
+/// The steps of a dry run, below the `verdict` that they can be taken.
+pub(crate) fn dry_run_text(verdict: &str, steps: &[String]) -> String {
+    let steps: String = steps.iter().map(|step| format!("  - {step}\n")).collect();
+    format!("{verdict}; nothing was changed. Steps:\n{steps}")
+}
+
+/// `None` for an empty text, which is how the API says that there is none.
+pub(crate) fn non_empty(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+/// Guest IDs, separated by commas.
+pub(crate) fn vmid_list(vmids: &[u32]) -> String {
+    vmids.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")
+}
+
 /// A name as it may be shown on a terminal: control characters become escapes, such as `\n`.
-#[must_use]
-pub fn printable(name: &str) -> Cow<'_, str> {
+pub(crate) fn printable(name: &str) -> Cow<'_, str> {
     replace_controls(name, |letter, _| Some(letter.escape_default().to_string()))
 }
 
 /// Like [`printable`], but keeps tabs and line ends.
-#[must_use]
-pub fn printable_lines(text: &str) -> Cow<'_, str> {
+pub(crate) fn printable_lines(text: &str) -> Cow<'_, str> {
     replace_controls(text, |letter, rest| {
         let is_layout = matches!(letter, '\n' | '\t') || rest.starts_with("\r\n");
         (!is_layout).then(|| letter.escape_default().to_string())
@@ -117,8 +154,7 @@ pub fn printable_lines(text: &str) -> Cow<'_, str> {
 }
 
 /// The same JSON without DEL and the C1 controls, which its strings may contain unescaped.
-#[must_use]
-pub fn printable_json(json: &str) -> Cow<'_, str> {
+pub(crate) fn printable_json(json: &str) -> Cow<'_, str> {
     replace_controls(json, |letter, _| (letter != '\n').then(|| format!("\\u{:04x}", u32::from(letter))))
 }
 
@@ -134,9 +170,14 @@ fn replace_controls(text: &str, escape: fn(char, &str) -> Option<String>) -> Cow
     if copied == 0 { Cow::Borrowed(text) } else { Cow::Owned(shown + &text[copied..]) }
 }
 
+/// Lays rows out in [`columns`] below a header.
+pub(crate) fn tabulate(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let header = header.iter().map(|title| (*title).to_owned()).collect();
+    columns(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
+}
+
 /// Lays rows out in columns: left-aligned, two spaces between, nothing behind the last.
-#[must_use]
-pub fn columns(rows: &[Vec<String>]) -> String {
+pub(crate) fn columns(rows: &[Vec<String>]) -> String {
     let count = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width =
         |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();

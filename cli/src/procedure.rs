@@ -16,7 +16,11 @@ use tokio::{
 };
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::{client::Client, error::Error, output::remark};
+use crate::{
+    client::Client,
+    error::Error,
+    output::{note, remark},
+};
 
 /// How long to keep reconnecting while clusterd or the gateway restarts, unless `--timeout` is given.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,10 +67,7 @@ pub(crate) async fn follow<M: Message + Default>(
             return Err(status.into());
         }
         if broken_since.get_or_insert_with(Instant::now).elapsed() >= client.timeout_or(RECONNECT_TIMEOUT) {
-            remark(
-                "note",
-                &format!("procedure {id} may still be running; clusterd resumes it after a restart"),
-            );
+            note(format!("procedure {id} may still be running; clusterd resumes it after a restart"));
             return Err(status.into());
         }
     };
@@ -90,11 +91,9 @@ pub(crate) async fn follow_or_cancel<M: Message + Default>(
     let mut interrupts = signal(SignalKind::interrupt()).map_err(|error| Error::Start(error.into()))?;
     let interrupted_twice = async {
         interrupts.recv().await;
-        remark("note", &format!("cancelling procedure {id}; press Ctrl-C again to stop waiting"));
+        note(format!("cancelling procedure {id}; press Ctrl-C again to stop waiting"));
         let cancel_and_wait = async {
-            while cancel(client, id).await.is_err() {
-                sleep(RECONNECT_INTERVAL).await;
-            }
+            cancel_when_reachable(client.clone(), id.to_owned()).await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
@@ -105,7 +104,7 @@ pub(crate) async fn follow_or_cancel<M: Message + Default>(
     tokio::select! {
         biased;
         () = interrupted_twice => {
-            remark("note", &format!("'pvecm procedure watch {id}' shows the outcome"));
+            note(format!("'pvecm procedure watch {id}' shows the outcome"));
             Err(Error::Incomplete("waiting for the procedure"))
         }
         result = follow(client, id, on_event) => result,
@@ -148,6 +147,13 @@ pub(crate) fn print_event(event: &ProcedureEvent) {
         Level::Note | Level::Unspecified => "note",
     };
     remark(kind, &event.message);
+}
+
+/// Requests cancellation, and retries while clusterd restarts.
+pub(crate) async fn cancel_when_reachable(client: Client, id: String) {
+    while cancel(&client, &id).await.is_err() {
+        sleep(RECONNECT_INTERVAL).await;
+    }
 }
 
 /// Requests cancellation; [`follow`] reports the outcome.

@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     exit::Exit,
     global::Global,
-    output::{Output, remark},
+    output::{Output, warn_all},
     prefix, usage,
 };
 
@@ -81,7 +81,7 @@ pub(crate) fn normalised<P: Parser>(
     // Only then does every command have the options of all.
     command.build();
     let (arguments, warnings) = prefix::expand(&command, arguments)?;
-    warnings.iter().for_each(|warning| remark("warning", warning));
+    warn_all(&warnings);
     Ok(Options::of(&command).normalise(arguments))
 }
 

@@ -14,7 +14,7 @@ use crate::{
     client::Client,
     error::Error,
     global::Global,
-    output::{Output, printable, remark},
+    output::{Output, note, printable, warn},
     program::Program,
     pvesm,
 };
@@ -30,8 +30,6 @@ use crate::{
     name = "pveam",
     version,
     disable_help_subcommand = true,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = "\
 Examples:
@@ -107,8 +105,7 @@ impl Program for Cli {
                 pvesm::download_image(DownloadImageRequest { storage, name, overwrite }, client, out).await
             }
             Command::Remove { template } => remove(&template, client, out).await,
-        }?;
-        Ok(())
+        }
     }
 }
 
@@ -153,17 +150,14 @@ async fn available(section: &str, client: &Client, out: &mut Output<'_>) -> Resu
         listed.images.iter().map(row).collect()
     })?;
     if listed.images.is_empty() {
-        remark(
-            "warning",
-            &format!("the section '{section}' is empty; fetch a template with 'pvesm download'"),
-        );
+        warn(format!("the section '{section}' is empty; fetch a template with 'pvesm download'"));
     } else if section == "system" && !out.is_json() && io::stdout().is_terminal() {
         let update = match listed.images.iter().any(|image| image.server == "images.linuxcontainers.org") {
             false => "'pveam --help' shows how to add distributions; ",
             true if listed.updated.is_none() => "'pveam update' finds newer releases; ",
             true => "",
         };
-        remark("note", &format!("{update}'--section cloud' lists the images for VMs"));
+        note(format!("{update}'--section cloud' lists the images for VMs"));
     }
     Ok(())
 }

@@ -19,8 +19,6 @@ use crate::{client::Client, error::Error, global::Global, output::Output, progra
     name = "pvenode",
     version,
     disable_help_subcommand = true,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = "\
 Examples:
@@ -80,14 +78,13 @@ impl Program for Cli {
 
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
-            Command::Task(action) => action.run(client, out).await?,
-            Command::Config(action) => action.run(client, out).await?,
-            Command::Cert(action) => action.run(client, out).await?,
-            Command::Acme(action) => action.run(client, out).await?,
-            Command::Network(action) => action.run(client, out).await?,
-            Command::Startall(args) => args.run(client, out).await?,
-            Command::Stopall(args) => args.run(client, out).await?,
+            Command::Task(action) => action.run(client, out).await,
+            Command::Config(action) => action.run(client, out).await,
+            Command::Cert(action) => action.run(client, out).await,
+            Command::Acme(action) => action.run(client, out).await,
+            Command::Network(action) => action.run(client, out).await,
+            Command::Startall(args) => args.run(client, out).await,
+            Command::Stopall(args) => args.run(client, out).await,
         }
-        Ok(())
     }
 }

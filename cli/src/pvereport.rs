@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::Parser;
-use quorate_daemon::client::deadline;
 use quorate_proto::system::v1::{GetReportRequest, system_service_client::SystemServiceClient};
 
 use crate::{client::Client, error::Error, global::Global, output::Output, program::Program};
@@ -46,14 +45,12 @@ impl Program for Cli {
         let text = if self.global.at.is_some() {
             let mut system =
                 SystemServiceClient::new(client.channel()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let response = system.get_report(deadline(GetReportRequest {}, client.timeout_or(TIMEOUT))).await;
-            response?.into_inner().text
+            system.get_report(client.slow_request(GetReportRequest {}, TIMEOUT)).await?.into_inner().text
         } else {
             let path = self.global.root;
-            std::fs::read_dir(&path).map_err(|source| Error::ReadInput { path, source })?;
+            std::fs::read_dir(&path).map_err(Error::unreadable(path))?;
             quorate_system::report::text(&client.root()).await
         };
-        out.answer(&serde_json::json!({ "report": text }), || text.clone())?;
-        Ok(())
+        out.answer(&serde_json::json!({ "report": text }), || text.clone())
     }
 }

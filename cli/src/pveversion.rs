@@ -10,7 +10,7 @@ use crate::{
     client::Client,
     error::Error,
     global::Global,
-    output::{Output, remark},
+    output::{Output, warn},
     program::Program,
 };
 
@@ -55,14 +55,13 @@ impl Program for Cli {
                 format!("at: pveversion describes only this node; use 'pvesh get /nodes/{node}/status'");
             return Err(Error::invalid(problem));
         }
-        let release = fs::read_to_string(KERNEL_RELEASE)
-            .map_err(|source| Error::ReadInput { path: KERNEL_RELEASE.into(), source })?;
+        let release = fs::read_to_string(KERNEL_RELEASE).map_err(Error::unreadable(KERNEL_RELEASE))?;
         let (kernel, running) = (release.trim(), format!("{API_VERSION}/quorate-{VERSION}"));
         let mut packages = BTreeMap::new();
         if self.verbose {
             match quorate_system::report::installed_packages().await {
                 Ok(installed) => packages = installed,
-                Err(problem) => remark("warning", &problem),
+                Err(problem) => warn(&problem),
             }
             packages.entry("quorate".to_owned()).or_insert_with(|| VERSION.to_owned());
         }
@@ -77,7 +76,6 @@ impl Program for Cli {
                  pve-manager: {API_VERSION} (running version: {running})\n"
             );
             packages.iter().fold(head, |text, (name, version)| format!("{text}{name}: {version}\n"))
-        })?;
-        Ok(())
+        })
     }
 }

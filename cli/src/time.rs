@@ -7,27 +7,28 @@ use std::time::Duration;
 use jiff::{Timestamp, ZonedDateTime, fmt::friendly::SpanParser, tz::TimeZone};
 
 /// `Sat Mar  7 09:15:02 2026`: the form of C's `ctime`, without its newline.
-#[must_use]
-pub fn ctime(time: &ZonedDateTime) -> String {
+pub(crate) fn ctime(time: &ZonedDateTime) -> String {
     time.strftime("%a %b %e %H:%M:%S %Y").to_string()
 }
 
 /// A time from a daemon; `None` if it is absent or out of range.
-#[must_use]
-pub fn timestamp(time: Option<&prost_types::Timestamp>) -> Option<Timestamp> {
+pub(crate) fn timestamp(time: Option<&prost_types::Timestamp>) -> Option<Timestamp> {
     let time = time?;
     Timestamp::new(time.seconds, time.nanos).ok()
 }
 
+/// A time from a daemon in RFC 3339, for JSON.
+pub(crate) fn rfc3339(time: Option<&prost_types::Timestamp>) -> Option<String> {
+    timestamp(time).as_ref().map(Timestamp::to_string)
+}
+
 /// A time from a daemon in local time, for people: `2026-03-07 09:15:02`.
-#[must_use]
-pub fn local(time: Timestamp) -> String {
+pub(crate) fn local(time: Timestamp) -> String {
     time.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
 /// A duration from a daemon in milliseconds; `None` if it is absent or negative.
-#[must_use]
-pub fn milliseconds(duration: Option<&prost_types::Duration>) -> Option<u64> {
+pub(crate) fn milliseconds(duration: Option<&prost_types::Duration>) -> Option<u64> {
     let duration = Duration::try_from(*duration?).ok()?;
     u64::try_from(duration.as_millis()).ok()
 }
@@ -37,21 +38,20 @@ pub fn milliseconds(duration: Option<&prost_types::Duration>) -> Option<u64> {
 #[error(
     "invalid duration '{0}': expected at least 1ms with a unit of ms, s, m or h, such as 500ms, 10s or 1h30m"
 )]
-pub struct DurationError(String);
+pub(crate) struct DurationError(String);
 
 /// Parses `500ms`, `10s`, `1.5h`, `1h30m`, or a bare number of seconds.
 ///
 /// # Errors
 /// [`DurationError`] for anything else, and for less than a millisecond.
-pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, DurationError> {
     let seconds = text.parse().ok().map(Duration::from_secs);
     let duration = seconds.or_else(|| SpanParser::new().parse_unsigned_duration(text).ok());
     duration.filter(|duration| duration.as_millis() > 0).ok_or_else(|| DurationError(text.to_owned()))
 }
 
 /// A duration as the API takes it.
-#[must_use]
-pub fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     duration.as_millis().try_into().unwrap_or(u64::MAX)
 }
 

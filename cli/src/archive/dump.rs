@@ -16,10 +16,11 @@ use serde::Serialize;
 
 use super::{follow, options::Options, stream};
 use crate::{
+    args::BooleanArg as _,
     client::Client,
     error::Error,
     global::Global,
-    output::{Format, Output, remark},
+    output::{Format, Output, note, remark, warn},
 };
 
 /// Back up VMs and containers, including running ones.
@@ -50,8 +51,7 @@ pub(super) struct Cli {
     #[arg(long, value_name = "VMIDS", value_parser = parse_vmids)]
     vmid: Vec<Vmids>,
     /// Back up all guests on this node
-    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
-    #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, boolean())]
     all: Option<bool>,
     /// Back up all guests on this node but these
     #[arg(long, value_name = "VMIDS", value_parser = parse_vmids, conflicts_with_all = ["vmids", "vmid"])]
@@ -128,7 +128,7 @@ pub(super) async fn dump(cli: Cli, client: &Client, out: &mut Output<'_>) -> Res
                 return Err(Error::invalid(problem));
             }
             if !cli.quiet {
-                remark("note", &problem);
+                note(&problem);
             }
             return Ok(());
         }
@@ -139,7 +139,7 @@ pub(super) async fn dump(cli: Cli, client: &Client, out: &mut Output<'_>) -> Res
             return Err(Error::invalid("--stdout takes exactly one guest"));
         };
         for entry in settings.iter().filter(|entry| STORAGE_KEYS.contains(&entry.key.as_str())) {
-            remark("warning", &format!("--{} is ignored: --stdout stores and prunes nothing", entry.key));
+            warn(format!("--{} is ignored: --stdout stores and prunes nothing", entry.key));
         }
         stream::dump(client, api::DumpGuestRequest { vmid, settings, ..Default::default() }, cli.quiet)
             .await?;
@@ -173,7 +173,7 @@ async fn select(cli: &Cli, client: &Client) -> Result<Vec<u32>, Error> {
     // A second backup of a guest would displace an older archive.
     vmids.retain(|vmid| skipped.insert(*vmid));
     if vmids.is_empty() && !cli.quiet {
-        remark("note", "no guest of this node is selected");
+        note("no guest of this node is selected");
     }
     Ok(vmids)
 }

@@ -4,7 +4,11 @@ use quorate_proto::guest::v1::{CancelTaskRequest, TaskEvent, TaskProgress, task_
 use serde::Serialize;
 use tonic::Streaming;
 
-use crate::{client::Client, error::Error, output::Output};
+use crate::{
+    client::Client,
+    error::Error,
+    output::{Output, warn},
+};
 
 /// Between two lines that say how far it is, in percent.
 const STEP: u64 = 10;
@@ -79,7 +83,7 @@ pub(crate) async fn follow_with<T, E>(
         }
         match event.and_then(|event| event.event) {
             Some(Event::Message(message)) => match warning(&message) {
-                Some(text) => crate::output::remark("warning", text),
+                Some(text) => warn(text),
                 None => out.line(&Line::Message { message: &message }, || format!("INFO: {message}"))?,
             },
             Some(Event::Progress(progress)) => tell(&progress, &mut told, out)?,

@@ -36,12 +36,12 @@ fn with_help(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
 }
 
 /// Runs `vzdump` with these arguments, the program's name first.
-pub fn vzdump(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+pub(crate) fn vzdump(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     program::main::<dump::Cli>(with_help(arguments))
 }
 
 /// Runs `qmrestore` with these arguments, the program's name first.
-pub fn qmrestore(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+pub(crate) fn qmrestore(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     program::main::<restore::Cli>(with_help(arguments))
 }
 

@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
-use clap::builder::BoolishValueParser;
 use quorate_proto::guest::v1::ConfigEntry;
 
-use crate::error::Error;
+use crate::{args::BooleanArg as _, error::Error};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Options {
@@ -37,22 +36,19 @@ pub(super) struct Options {
     #[arg(long, value_name = "N")]
     maxfiles: Option<u32>,
     /// 0: prune nothing
-    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
-    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, boolean())]
     remove: Option<bool>,
     /// Notes to store with the archive; {{cluster}}, {{guestname}}, {{node}} and {{vmid}} are substituted
     #[arg(long, value_name = "TEXT")]
     notes_template: Option<String>,
     /// Protect the archives from pruning and deletion
-    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
-    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, boolean())]
     pub(super) protected: Option<bool>,
     /// Omit the files of containers that match this shell pattern; a leading / anchors it; may be repeated
     #[arg(long, value_name = "PATTERN")]
     exclude_path: Vec<String>,
     /// 0: also back up the temporary files of containers
-    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
-    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, boolean())]
     stdexcludes: Option<bool>,
     /// Hook script on the guest's node, which is called at each phase of the backup
     #[arg(long, value_name = "FILE")]
@@ -92,8 +88,7 @@ impl Options {
         settings.extend(self.exclude_path.iter().map(|pattern| ("exclude-path", Some(pattern.clone()))));
         for (key, path) in [("dumpdir", &self.dumpdir), ("tmpdir", &self.tmpdir), ("script", &self.script)] {
             let Some(path) = path else { continue };
-            let whole = std::path::absolute(path)
-                .map_err(|source| Error::ReadInput { path: path.clone(), source })?;
+            let whole = std::path::absolute(path).map_err(Error::unreadable(path))?;
             settings.push((key, Some(whole.to_string_lossy().into_owned())));
         }
         let entry =

@@ -4,7 +4,7 @@ use quorate_proto::guest::v1 as api;
 use serde_json::json;
 
 use super::{follow, stream};
-use crate::{client::Client, error::Error, global::Global, output::Output};
+use crate::{args::BooleanArg as _, client::Client, error::Error, global::Global, output::Output};
 
 /// Restore a VM from a vzdump archive, including one made by Proxmox VE.
 ///
@@ -35,8 +35,7 @@ pub(super) struct Cli {
     #[arg(long, default_value = "", hide_default_value = true)]
     storage: String,
     /// Generate new MAC addresses and IDs, or with 0 keep them [default: new ones if another guest has them]
-    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
-    #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, boolean())]
     unique: Option<bool>,
     /// Overwrite an existing stopped VM on this node
     #[arg(long)]
@@ -112,8 +111,7 @@ pub(crate) fn absolute(given: &str) -> Result<String, Error> {
     if given.contains(":backup/") {
         return Ok(given.to_owned());
     }
-    let whole =
-        std::path::absolute(given).map_err(|source| Error::ReadInput { path: given.into(), source })?;
+    let whole = std::path::absolute(given).map_err(Error::unreadable(given))?;
     Ok(whole.to_string_lossy().into_owned())
 }
 

@@ -16,7 +16,7 @@ use super::{follow, follow::warning};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, remark, warn},
 };
 
 /// The name of standard input as an archive.
@@ -49,13 +49,12 @@ pub(super) async fn dump(
         tokio::fs::File::from(File::from(io::stdout().as_fd().try_clone_to_owned().map_err(failed)?));
     let request =
         api::DumpGuestRequest { streamed: true, idle_timeout_ms: idle_timeout_ms(client), ..request };
-    let response = ArchiveServiceClient::new(client.channel()).dump_guest(request).await;
-    let mut responses = response?.into_inner();
+    let mut responses = ArchiveServiceClient::new(client.channel()).dump_guest(request).await?.into_inner();
     while let Some(response) = responses.message().await? {
         stdout.write_all(&response.data).await.map_err(failed)?;
         if let Some(Event::Message(message)) = response.event.and_then(|event| event.event) {
             match warning(&message) {
-                Some(text) => remark("warning", text),
+                Some(text) => warn(text),
                 None if is_quiet => {}
                 None => remark("INFO", &message),
             }
@@ -93,8 +92,7 @@ pub(crate) async fn restore(
         ..chunks.recv().await.unwrap_or_default()
     };
     let messages = tokio_stream::once(first).chain(ReceiverStream::new(chunks));
-    let response = ArchiveServiceClient::new(client.channel()).restore_stream(messages).await;
-    let responses = response?.into_inner();
+    let responses = ArchiveServiceClient::new(client.channel()).restore_stream(messages).await?.into_inner();
     let read = |response: api::RestoreStreamResponse| (response.event, (response.vmid != 0).then_some(()));
     // This restore does not outlive the command.
     let result = follow(client, vmid, responses, read, out).await;

@@ -18,8 +18,6 @@ use crate::global::Global;
     name = "pve-firewall",
     version,
     disable_help_subcommand = true,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = "\
 Examples:

@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Stop fencing and recovery in the whole cluster, as before work on the network. Returns when all members have confirmed it.
 #[derive(Debug, clap::Args)]
-pub(super) struct DisarmArgs {
+pub(crate) struct DisarmArgs {
     /// freeze: guests keep their state, and changes wait; ignore: guests are operated as without HA
     #[arg(value_parser = ["freeze", "ignore"])]
     resource_mode: String,

@@ -10,7 +10,11 @@ use quorate_types::Reason;
 use tonic::{Response, Status};
 
 use super::arming;
-use crate::{client::Client, error::Error, output};
+use crate::{
+    client::Client,
+    error::Error,
+    output::{note, warn},
+};
 
 /// Request moving an HA guest to a node: `migrate` moves a VM live; `relocate`, and any move of a container, restarts it.
 /// Local disks are copied.
@@ -23,14 +27,8 @@ pub(crate) struct MoveArgs {
 }
 
 /// Send a command to the HA manager.
-#[derive(Debug, clap::Args)]
-pub(crate) struct CrmArgs {
-    #[command(subcommand)]
-    command: Crm,
-}
-
 #[derive(Debug, Subcommand)]
-enum Crm {
+pub(crate) enum Crm {
     Migrate(MoveArgs),
     Relocate(MoveArgs),
     NodeMaintenance(MaintenanceArgs),
@@ -41,7 +39,7 @@ enum Crm {
 
 /// Enable or disable maintenance mode, which moves the guests off a node and brings them back afterwards.
 #[derive(Debug, clap::Args)]
-struct MaintenanceArgs {
+pub(crate) struct MaintenanceArgs {
     /// Whether to enable or disable maintenance mode
     #[arg(value_parser = ["enable", "disable"])]
     what: String,
@@ -58,7 +56,7 @@ async fn ask(command: Command, client: &Client) -> Result<(), Error> {
     note_comigrated(&response.comigrated);
     for unplaced in response.unplaced {
         let (vmid, reason) = (unplaced.guest.unwrap_or_default().vmid, unplaced.reason);
-        output::remark("warning", &format!("guest {vmid} stays, because it fits on no other node: {reason}"));
+        warn(format!("guest {vmid} stays, because it fits on no other node: {reason}"));
     }
     Ok(())
 }
@@ -71,8 +69,8 @@ pub(super) async fn relocate(args: MoveArgs, client: &Client) -> Result<(), Erro
     ask(Command::Relocate(Move { sid: args.sid, node: args.node }), client).await
 }
 
-pub(super) async fn crm(args: CrmArgs, client: &Client) -> Result<(), Error> {
-    match args.command {
+pub(super) async fn crm(command: Crm, client: &Client) -> Result<(), Error> {
+    match command {
         Crm::DisarmHa(args) => arming::disarm(args, client).await,
         Crm::ArmHa => arming::arm(client).await,
         Crm::Migrate(args) => migrate(args, client).await,
@@ -95,10 +93,7 @@ pub(super) async fn crm(args: CrmArgs, client: &Client) -> Result<(), Error> {
 /// Warns if a drain was accepted although some of its migrations were not checked.
 pub(crate) fn warn_of_unchecked(count: u32) {
     if count > 0 {
-        output::remark(
-            "warning",
-            &format!("the migrations of {count} guest(s) could not be checked, and may fail"),
-        );
+        warn(format!("the migrations of {count} guest(s) could not be checked, and may fail"));
     }
 }
 
@@ -138,12 +133,12 @@ pub(crate) async fn migrate_for_qm(vmid: u32, target: &str, client: &Client) -> 
 pub(crate) fn note_request(vmid: u32, what: &str) {
     let text =
         format!("guest {vmid} is managed by HA; requested {what}, see 'ha-manager status' for progress");
-    output::remark("note", &text);
+    note(&text);
 }
 
 /// Reports the resources that move with a guest.
 pub(crate) fn note_comigrated(resources: &[String]) {
     if !resources.is_empty() {
-        output::remark("note", &format!("a positive affinity rule also moves {}", resources.join(", ")));
+        note(format!("a positive affinity rule also moves {}", resources.join(", ")));
     }
 }

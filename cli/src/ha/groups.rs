@@ -2,15 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use quorate_proto::ha::v1::{ListGroupsRequest, RemoveGroupRequest, SetGroupRequest, Setting};
+use quorate_proto::ha::v1::{ListGroupsRequest, RemoveGroupRequest, SetGroupRequest};
 use serde::Serialize;
 
-use super::resources::section;
+use super::resources::{given, section};
 use crate::{client::Client, error::Error, output::Output};
-
-/// List the HA groups.
-#[derive(Debug, clap::Args)]
-pub(crate) struct ConfigArgs {}
 
 /// Create or update an HA group.
 #[derive(Debug, clap::Args)]
@@ -44,7 +40,7 @@ struct Group {
     settings: BTreeMap<String, String>,
 }
 
-pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+pub(super) async fn config(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListGroupsRequest {});
     let answer = client.ha().list_groups(request).await?.into_inner();
     let group = |group: quorate_proto::ha::v1::Group| Group {
@@ -59,15 +55,13 @@ pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>
 }
 
 pub(super) async fn set(args: SetArgs, client: &Client) -> Result<(), Error> {
-    let all = [
+    let settings = given([
         ("nodes", args.nodes),
         ("restricted", args.restricted),
         ("nofailback", args.nofailback),
         ("comment", args.comment),
-    ];
-    let given =
-        all.into_iter().filter_map(|(key, value)| Some(Setting { key: key.to_owned(), value: value? }));
-    let request = SetGroupRequest { name: args.name, settings: given.collect(), ..Default::default() };
+    ]);
+    let request = SetGroupRequest { name: args.name, settings, ..Default::default() };
     client.ha().set_group(client.request(request)).await?;
     Ok(())
 }

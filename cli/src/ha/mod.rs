@@ -34,8 +34,6 @@ use crate::global::Global;
     name = "ha-manager",
     version,
     disable_help_subcommand = true,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = "\
 Examples:
@@ -59,17 +57,20 @@ pub(crate) struct Cli {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Status(status::StatusArgs),
-    Config(resources::ConfigArgs),
+    /// List the HA resources and their settings.
+    Config,
     Add(resources::AddArgs),
     Set(resources::SetArgs),
     Remove(resources::RemoveArgs),
-    Groupconfig(groups::ConfigArgs),
+    /// List the HA groups.
+    Groupconfig,
     Groupadd(groups::SetArgs),
     Groupset(groups::SetArgs),
     Groupremove(groups::RemoveArgs),
-    Rules(rules::RulesArgs),
+    #[command(subcommand)]
+    Rules(rules::Command),
     Migrate(commands::MoveArgs),
     Relocate(commands::MoveArgs),
-    #[command(name = "crm-command")]
-    Crm(commands::CrmArgs),
+    #[command(subcommand, name = "crm-command")]
+    Crm(commands::Crm),
 }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use quorate_proto::ha::v1::{ListResourcesRequest, RemoveResourceRequest, SetResourceRequest, Setting};
 use serde::Serialize;
 
-use crate::{client::Client, error::Error, output::Output};
-
-/// List the HA resources and their settings.
-#[derive(Debug, clap::Args)]
-pub(crate) struct ConfigArgs {}
+use crate::{
+    client::Client,
+    error::Error,
+    output::{Output, warn_all},
+};
 
 /// Settings of an HA resource.
 #[derive(Debug, Default, clap::Args)]
@@ -37,16 +37,14 @@ pub(crate) struct Settings {
 
 impl Settings {
     fn given(self) -> Vec<Setting> {
-        let all = [
+        given([
             ("state", self.state),
             ("group", self.group),
             ("max_restart", self.max_restart),
             ("max_relocate", self.max_relocate),
             ("failback", self.failback),
             ("comment", self.comment),
-        ];
-        let given = all.into_iter().filter_map(|(key, value)| Some((key, value?)));
-        given.map(|(key, value)| Setting { key: key.to_owned(), value }).collect()
+        ])
     }
 }
 
@@ -88,7 +86,7 @@ struct Resource {
     settings: BTreeMap<String, String>,
 }
 
-pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+pub(super) async fn config(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListResourcesRequest::default());
     let answer = client.ha().list_resources(request).await?.into_inner();
     let resource = |resource: quorate_proto::ha::v1::Resource| Resource {
@@ -100,6 +98,12 @@ pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>
         let sections = resources.iter().map(|resource| section(&resource.sid, &resource.settings));
         sections.collect::<Vec<_>>().join("\n")
     })
+}
+
+/// The settings whose options were given.
+pub(super) fn given<const N: usize>(options: [(&str, Option<String>); N]) -> Vec<Setting> {
+    let setting = |(key, value): (&str, Option<String>)| Some(Setting { key: key.to_owned(), value: value? });
+    options.into_iter().filter_map(setting).collect()
 }
 
 /// A section as it stands in the file.
@@ -116,7 +120,7 @@ pub(super) async fn add(args: AddArgs, client: &Client) -> Result<(), Error> {
         ..Default::default()
     };
     let response = client.ha().set_resource(client.request(request)).await?;
-    response.get_ref().warnings.iter().for_each(|warning| crate::output::remark("warning", warning));
+    warn_all(&response.get_ref().warnings);
     Ok(())
 }
 

@@ -6,50 +6,47 @@ use clap::Subcommand;
 use quorate_proto::ha::v1::{ListRulesRequest, RemoveRuleRequest, SetRuleRequest, Setting};
 use serde::Serialize;
 
-use super::resources::section;
+use super::resources::{given, section};
 use crate::{
     client::Client,
     error::Error,
-    output::{self, Output},
+    output::{self, Output, tabulate, warn},
 };
 
 const TYPES: [&str; 2] = ["node-affinity", "resource-affinity"];
 
 /// Manage the affinity rules, which decide where HA resources run.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   ha-manager rules add node-affinity db-home --resources vm:100,ct:101 --nodes hp1:2,hp2 --strict 1
   ha-manager rules add resource-affinity web-apart --resources vm:200,vm:201 --affinity negative
   ha-manager rules set node-affinity db-home --disable 1
   ha-manager rules list")]
-pub(crate) struct RulesArgs {
-    #[command(subcommand)]
-    command: Command,
-}
-
-impl RulesArgs {
-    pub(super) fn may_change(&self) -> bool {
-        !matches!(self.command, Command::List(_) | Command::Config(_))
-    }
-}
-
-#[derive(Debug, Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Create a rule. Running guests that violate it are moved.
     Add(RuleArgs),
     /// Update a rule. Running guests that violate it are moved.
     Set(SetArgs),
     /// Remove a rule.
-    Remove(RemoveArgs),
+    Remove {
+        /// Rule name
+        rule: String,
+    },
     /// List the rules, and whether each is in force.
     List(Filter),
     /// Print the rules with all their settings.
     Config(Filter),
 }
 
+impl Command {
+    pub(super) fn may_change(&self) -> bool {
+        !matches!(self, Command::List(_) | Command::Config(_))
+    }
+}
+
 #[derive(Debug, clap::Args)]
-struct RuleArgs {
+pub(crate) struct RuleArgs {
     /// Rule type
     #[arg(value_name = "TYPE", value_parser = TYPES)]
     kind: String,
@@ -76,7 +73,7 @@ struct RuleArgs {
 }
 
 #[derive(Debug, clap::Args)]
-struct SetArgs {
+pub(crate) struct SetArgs {
     #[command(flatten)]
     rule: RuleArgs,
     /// Settings to reset to their defaults
@@ -88,13 +85,7 @@ struct SetArgs {
 }
 
 #[derive(Debug, clap::Args)]
-struct RemoveArgs {
-    /// Rule name
-    rule: String,
-}
-
-#[derive(Debug, clap::Args)]
-struct Filter {
+pub(crate) struct Filter {
     /// Only rules of this type
     #[arg(long = "type", value_name = "TYPE", value_parser = TYPES)]
     kind: Option<String>,
@@ -121,15 +112,15 @@ impl Rule {
     }
 }
 
-pub(super) async fn run(args: RulesArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    match args.command {
+pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    match command {
         Command::Add(rule) => set(SetRuleRequest { add: true, ..request(rule) }, client).await,
         Command::Set(SetArgs { rule, delete, digest }) => {
             let mut request = SetRuleRequest { digest: digest.unwrap_or_default(), ..request(rule) };
             request.settings.extend(delete.into_iter().map(|key| Setting { key, value: String::new() }));
             set(request, client).await
         }
-        Command::Remove(RemoveArgs { rule }) => {
+        Command::Remove { rule } => {
             let request = client.request(RemoveRuleRequest { name: rule, ..Default::default() });
             client.ha().remove_rule(request).await?;
             Ok(())
@@ -140,17 +131,15 @@ pub(super) async fn run(args: RulesArgs, client: &Client, out: &mut Output<'_>) 
 }
 
 fn request(args: RuleArgs) -> SetRuleRequest {
-    let all = [
+    let settings = given([
         ("affinity", args.affinity),
         ("nodes", args.nodes),
         ("resources", args.resources),
         ("strict", args.strict),
         ("disable", args.disable),
         ("comment", args.comment),
-    ];
-    let given =
-        all.into_iter().filter_map(|(key, value)| Some(Setting { key: key.to_owned(), value: value? }));
-    SetRuleRequest { name: args.rule, r#type: args.kind, settings: given.collect(), ..Default::default() }
+    ]);
+    SetRuleRequest { name: args.rule, r#type: args.kind, settings, ..Default::default() }
 }
 
 async fn set(request: SetRuleRequest, client: &Client) -> Result<(), Error> {
@@ -183,10 +172,7 @@ async fn show(
     out.answer(&rules, || text(&rules))?;
     for rule in rules.iter().filter(|_| !out.is_json()) {
         for error in &rule.errors {
-            output::remark(
-                "warning",
-                &format!("rule '{}' is ignored: {error}", output::printable(&rule.name)),
-            );
+            warn(format!("rule '{}' is ignored: {error}", output::printable(&rule.name)));
         }
     }
     Ok(())
@@ -213,8 +199,7 @@ fn table(rules: &[Rule]) -> String {
         let cells = [rule.name.as_str(), &rule.kind, rule.state, rule.get("resources"), &placement];
         cells.map(|cell| output::printable(cell).into_owned()).to_vec()
     };
-    let header = ["RULE", "TYPE", "STATE", "RESOURCES", "PLACEMENT"].map(str::to_owned).to_vec();
-    output::columns(&[header].into_iter().chain(rules.iter().map(row)).collect::<Vec<_>>())
+    tabulate(&["RULE", "TYPE", "STATE", "RESOURCES", "PLACEMENT"], rules.iter().map(row))
 }
 
 fn sections(rules: &[Rule]) -> String {

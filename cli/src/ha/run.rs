@@ -10,7 +10,7 @@ impl Program for Cli {
 
     fn may_change(&self) -> bool {
         match &self.command {
-            Command::Status(_) | Command::Config(_) | Command::Groupconfig(_) => false,
+            Command::Status(_) | Command::Config | Command::Groupconfig => false,
             Command::Rules(args) => args.may_change(),
             _ => true,
         }
@@ -19,11 +19,11 @@ impl Program for Cli {
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
             Command::Status(args) => status::status(&args, client, out).await,
-            Command::Config(args) => resources::config(&args, client, out).await,
+            Command::Config => resources::config(client, out).await,
             Command::Add(args) => resources::add(args, client).await,
             Command::Set(args) => resources::set(args, client).await,
             Command::Remove(args) => resources::remove(args, client).await,
-            Command::Groupconfig(args) => groups::config(&args, client, out).await,
+            Command::Groupconfig => groups::config(client, out).await,
             Command::Groupadd(args) | Command::Groupset(args) => groups::set(args, client).await,
             Command::Groupremove(args) => groups::remove(args, client).await,
             Command::Rules(args) => rules::run(args, client, out).await,

@@ -9,7 +9,7 @@ use serde::{Serialize, Serializer};
 use crate::{
     client::Client,
     error::Error,
-    output::{self, Output},
+    output::{Output, note, warn, warn_all},
     time,
 };
 
@@ -126,18 +126,16 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
     let status: Status = client.ha().get_status(request).await?.into_inner().into();
     out.answer(&status, || text(&status, args.verbose, &TimeZone::system()))?;
     if !out.is_json() {
-        for mistake in &status.mistakes {
-            output::remark("warning", mistake);
-        }
+        warn_all(&status.mistakes);
         for service in status.services.iter().filter(|service| !service.reason.is_empty()) {
-            output::remark("note", &format!("{}: {}", service.sid, service.reason));
+            note(format!("{}: {}", service.sid, service.reason));
         }
         for warning in status.services.iter().filter_map(|service| unprotected(service, &TimeZone::system()))
         {
-            output::remark("warning", &warning);
+            warn(&warning);
         }
-        for (note, sids) in fencing_notes(&status) {
-            output::remark("note", &format!("{}: {note}", sids.join(", ")));
+        for (effect, sids) in fencing_notes(&status) {
+            note(format!("{}: {effect}", sids.join(", ")));
         }
     }
     Ok(())

@@ -42,12 +42,8 @@ pub(super) async fn open(
 }
 
 pub(super) async fn exec(args: ExecArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    interact(
-        AttachRequest { vmid: args.vmid, command: args.command, ..AttachRequest::default() },
-        client,
-        out,
-    )
-    .await
+    let ExecArgs { vmid, command } = args;
+    interact(AttachRequest { vmid, command, ..AttachRequest::default() }, client, out).await
 }
 
 /// Connects a session to this process's standard streams.
@@ -83,8 +79,7 @@ pub(super) async fn run(
     let (requests, stream) = mpsc::channel(AHEAD);
     let (has_terminal, mut resized) = (first.terminal.is_some(), signal(SignalKind::window_change())?);
     requests.send(first).await.map_err(|_| Error::Incomplete("the session"))?;
-    let responses = client.containers().attach(ReceiverStream::new(stream)).await;
-    let mut responses = responses?.into_inner();
+    let mut responses = client.containers().attach(ReceiverStream::new(stream)).await?.into_inner();
     let (sender, (failed, mut failure)) = (requests.clone(), oneshot::channel());
     // The process exits without waiting for input that never comes.
     std::thread::spawn(move || send_input(input, &sender).map_err(|error| failed.send(error)).is_ok());

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use quorate_daemon::client::deadline;
 use quorate_proto::guest::v1 as api;
 use serde_json::{Value, json};
 
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, remark},
-    qm::{config::warn, shared::Guest},
+    output::{Output, note, tabulate, warn_all},
+    qm::shared::Guest,
 };
 
 /// The default deadline. After a crash, multiple mount protection delays the mount of each volume.
@@ -42,11 +41,11 @@ pub(crate) struct CheckArgs {
 }
 
 pub(super) async fn mount(args: &Guest, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let request = deadline(api::MountContainerRequest { vmid: args.vmid }, client.timeout_or(MOUNT));
+    let request = client.slow_request(api::MountContainerRequest { vmid: args.vmid }, MOUNT);
     let api::MountContainerResponse { path, skipped_keys } =
         client.containers().mount_container(request).await?.into_inner();
     for key in &skipped_keys {
-        remark("note", &format!("{key} is a path of the host, and is not mounted"));
+        note(format!("{key} is a path of the host, and is not mounted"));
     }
     // Scripts take the path from between the quotes.
     out.answer(&json!({ "path": path, "skipped_keys": skipped_keys }), || {
@@ -55,16 +54,15 @@ pub(super) async fn mount(args: &Guest, client: &Client, out: &mut Output<'_>) -
 }
 
 pub(super) async fn unmount(args: &Guest, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let request = deadline(api::UnmountContainerRequest { vmid: args.vmid }, client.timeout_or(MOUNT));
+    let request = client.slow_request(api::UnmountContainerRequest { vmid: args.vmid }, MOUNT);
     client.containers().unmount_container(request).await?;
-    out.answer(&json!({}), String::new)
+    out.done()
 }
 
 pub(super) async fn df(args: &Guest, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let request = deadline(api::ListFileSystemsRequest { vmid: args.vmid }, client.timeout_or(MOUNT));
+    let request = client.slow_request(api::ListFileSystemsRequest { vmid: args.vmid }, MOUNT);
     let response = client.containers().list_file_systems(request).await?.into_inner();
-    let mut rows =
-        vec![["MP", "Volume", "Size", "Used", "Avail", "Use%", "Path"].map(str::to_owned).to_vec()];
+    let mut rows = Vec::new();
     let mut document = Vec::new();
     for api::FileSystemUsage { key, source, path, total_bytes, used_bytes, available_bytes } in
         response.file_systems
@@ -78,7 +76,7 @@ pub(super) async fn df(args: &Guest, client: &Client, out: &mut Output<'_>) -> R
             [total_bytes, used_bytes, available_bytes].map(|bytes| size(bytes, ""));
         rows.push(vec![key, source, total, used, available, percent, path]);
     }
-    out.answer(&document, || columns(&rows))
+    out.answer(&document, || tabulate(&["MP", "Volume", "Size", "Used", "Avail", "Use%", "Path"], rows))
 }
 
 /// A size such as `7.8G`.
@@ -93,9 +91,9 @@ fn size(bytes: u64, separator: &str) -> String {
 
 pub(super) async fn fstrim(args: &TrimArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let message = api::TrimFileSystemsRequest { vmid: args.vmid, rootfs_only: args.ignore_mountpoints };
-    let response = client.containers().trim_file_systems(deadline(message, client.timeout_or(SCAN))).await;
+    let response = client.containers().trim_file_systems(client.slow_request(message, SCAN)).await;
     let api::TrimFileSystemsResponse { file_systems, warnings } = response?.into_inner();
-    warn(&warnings);
+    warn_all(&warnings);
     let entry = |one: &api::TrimmedFileSystem| json!({ "key": one.key, "path": one.path, "trimmed_bytes": one.trimmed_bytes });
     let line = |one: &api::TrimmedFileSystem| {
         format!("{}: {}iB ({} bytes) trimmed\n", one.path, size(one.trimmed_bytes, " "), one.trimmed_bytes)
@@ -106,6 +104,6 @@ pub(super) async fn fstrim(args: &TrimArgs, client: &Client, out: &mut Output<'_
 pub(super) async fn fsck(args: &CheckArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let message =
         api::CheckFileSystemRequest { vmid: args.vmid, key: args.device.clone(), force: args.force };
-    client.containers().check_file_system(deadline(message, client.timeout_or(SCAN))).await?;
+    client.containers().check_file_system(client.slow_request(message, SCAN)).await?;
     out.answer(&json!({}), || format!("{}: clean\n", args.device))
 }

@@ -91,7 +91,7 @@ pub(super) async fn push(args: PushArgs, client: &Client) -> Result<(), Error> {
         true => Err(io::ErrorKind::IsADirectory.into()),
         false => Ok(opened),
     });
-    let input = opened.map_err(|source| Error::ReadInput { path: file, source })?;
+    let input = opened.map_err(Error::unreadable(file))?;
     let owner = format!("{}:{}", user.as_deref().unwrap_or("0"), group.as_deref().unwrap_or("0"));
     let command = ["sh", "-c", PUSH_SCRIPT, "sh", &destination, &owner, &format!("{perms:o}")];
     match run(client, (vmid, &command), (input, &from), |_| Ok(())).await? {

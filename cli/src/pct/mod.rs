@@ -28,8 +28,6 @@ use crate::{
     name = "pct",
     version,
     disable_help_subcommand = true,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = "\
 Examples:

@@ -1,6 +1,6 @@
 //! `pct create`, `restore` and `clone`.
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
 use quorate_formats::guest::container::{Mount, ROOTFS, initial_rootfs};
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
@@ -128,10 +128,7 @@ fn read(words: &[String], optional: &[(&str, &str)]) -> Result<Entries, Error> {
 }
 
 fn prompt_password() -> Result<String, Error> {
-    let prompt = |text| {
-        rpassword::prompt_password(text)
-            .map_err(|source: io::Error| Error::ReadInput { path: "/dev/tty".into(), source })
-    };
+    let prompt = |text| rpassword::prompt_password(text).map_err(Error::unreadable("/dev/tty"));
     let password = prompt("Password of root: ")?;
     if password.is_empty() || prompt("Repeat the password: ")? != password {
         return Err(Error::invalid("the passwords are empty or differ"));
@@ -145,9 +142,7 @@ pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'
         Some(password) if password.is_empty() => prompt_password()?,
         given => given.unwrap_or_default(),
     };
-    let read = |path: String| {
-        std::fs::read_to_string(&path).map_err(|source| Error::ReadInput { path: path.into(), source })
-    };
+    let read = |path: String| std::fs::read_to_string(&path).map_err(Error::unreadable(path));
     let ssh_public_keys = options.take("ssh-public-keys").map(read).transpose()?.unwrap_or_default();
     if let Some(storage) = options.take("storage") {
         // It comes first, so that an explicit --rootfs overrides it.

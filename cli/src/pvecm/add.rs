@@ -2,7 +2,6 @@
 
 mod credentials;
 
-use clap::ArgAction;
 use quorate_daemon::{client::deadline, status::has_reason};
 use quorate_pki::fingerprint::Fingerprint;
 use quorate_proto::gateway::v1::{JoinClusterRequest, JoinClusterResponse};
@@ -12,10 +11,11 @@ use tonic::Request;
 
 use super::links::{LinkOptions, Links};
 use crate::{
+    args::BooleanArg as _,
     client::Client,
     error::Error,
     number::{count, positive},
-    output::{Output, remark},
+    output::{Output, note, warn_all},
 };
 
 /// Time for all steps of joining when nothing else is asked for: two minutes.
@@ -59,32 +59,10 @@ pub(crate) struct Args {
     dry_run: bool,
     /// Take the place of an offline member of this name and address (or --nodeid), replace this node's config store even if it contains guests, and join
     /// even if some members are unreachable
-    #[arg(
-        long,
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        require_equals = true,
-        default_value = "false",
-        default_missing_value = "true",
-        hide_default_value = true,
-        hide_possible_values = true,
-        value_parser = clap::builder::BoolishValueParser::new(),
-        value_name = "0|1"
-    )]
+    #[arg(long, boolean_off_by_default())]
     pub(crate) force: bool,
     /// Fetch a token by running 'pvecm token create' on the member over ssh, as root
-    #[arg(
-        long = "use_ssh",
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        require_equals = true,
-        default_value = "false",
-        default_missing_value = "true",
-        hide_default_value = true,
-        hide_possible_values = true,
-        value_parser = clap::builder::BoolishValueParser::new(),
-        value_name = "0|1"
-    )]
+    #[arg(long = "use_ssh", boolean_off_by_default())]
     use_ssh: bool,
     #[command(flatten)]
     links: LinkOptions,
@@ -109,7 +87,7 @@ impl From<JoinClusterResponse> for Step {
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (links, fingerprint) = checked(&args)?;
-    links.notes.iter().for_each(|note| remark("note", note));
+    links.notes.iter().for_each(note);
     let mut request = JoinClusterRequest {
         address: args.address,
         token: String::new(),
@@ -126,7 +104,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     match args.token {
         Some(token) => {
             if args.use_ssh {
-                remark("note", "use_ssh has no effect, because a token was given");
+                note("use_ssh has no effect, because a token was given");
             }
             request.token = token.trim().to_owned();
         }
@@ -167,10 +145,10 @@ async fn join(
     let mut steps = client.cluster().join_cluster(request).await?.into_inner();
     while let Some(step) = steps.message().await? {
         if !step.backup_path.is_empty() {
-            remark("note", &format!("this node's previous files are in {}", step.backup_path));
+            note(format!("this node's previous files are in {}", step.backup_path));
         }
         let step = Step::from(step);
-        step.warnings.iter().for_each(|warning| remark("warning", warning));
+        warn_all(&step.warnings);
         out.line(&step, || step.message.clone())?;
         if step.done {
             return Ok(());

@@ -1,12 +1,11 @@
 //! `pvecm adopt`: the last step of a move from corosync.
 
 use quorate_proto::gateway::v1::{AdoptRingRequest, AdoptRingResponse};
-use serde::Serialize;
 
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, warn_all},
 };
 
 /// Convert a ring migrated from corosync into a Quorate cluster.
@@ -21,26 +20,17 @@ Examples:
   pvecm adopt")]
 pub(crate) struct Args {}
 
-/// The answer of `pvecm adopt -o json`.
-#[derive(Debug, Serialize)]
-struct Adopted {
-    /// Of which cluster this node is a member.
-    cluster_name: String,
-    /// The nodes on which the command is still to be run.
-    remaining: Vec<String>,
-    warnings: Vec<String>,
-}
-
 pub(super) async fn run(_: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let answer = client.cluster().adopt_ring(client.request(AdoptRingRequest {})).await;
     let AdoptRingResponse { cluster_name, remaining, warnings } = answer?.into_inner();
-    warnings.iter().for_each(|warning| remark("warning", warning));
-    let adopted = Adopted { cluster_name, remaining, warnings };
+    warn_all(&warnings);
+    let adopted =
+        serde_json::json!({ "cluster_name": cluster_name, "remaining": remaining, "warnings": warnings });
     out.answer(&adopted, || {
-        let others = match &adopted.remaining[..] {
+        let others = match &remaining[..] {
             [] => "all nodes are adopted".to_owned(),
             remaining => format!("run 'pvecm adopt' on the remaining nodes: {}", remaining.join(", ")),
         };
-        format!("this node is a full member of cluster '{}'; {others}\n", adopted.cluster_name)
+        format!("this node is a full member of cluster '{cluster_name}'; {others}\n")
     })
 }

@@ -13,7 +13,7 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, columns, remark},
+    output::{Output, tabulate, warn_all},
 };
 
 /// Check that every HA guest finds a place if any one node fails, and show the plan for each node.
@@ -125,9 +125,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         GetCapacityRequest { summary_only: args.summary, node: args.node.unwrap_or_default(), cached: false };
     let response = placement.get_capacity(client.request(request)).await;
     let GetCapacityResponse { sufficient, nodes, required, warnings } = response?.into_inner();
-    for warning in &warnings {
-        remark("warning", warning);
-    }
+    warn_all(&warnings);
     let capacity =
         Capacity { sufficient, required, nodes: nodes.into_iter().map(Node::from).collect(), warnings };
     out.answer(&capacity, || text(&capacity))?;
@@ -162,14 +160,9 @@ fn row(node: &Node) -> Vec<String> {
 
 fn text(capacity: &Capacity) -> String {
     let header = ["NODE", "STATE", "MEMORY", "ASSIGNED", "FREE", "HA GUESTS", "WITHOUT A PLACE"];
-    let header = header.map(str::to_owned).to_vec();
-    let mut text =
-        columns(&std::iter::once(header).chain(capacity.nodes.iter().map(row)).collect::<Vec<_>>());
-    for node in capacity
-        .nodes
-        .iter()
-        .filter(|node| node.moves.len() + node.unplaced.len() > 0 || !node.quorum_loss.is_empty())
-    {
+    let mut text = tabulate(&header, capacity.nodes.iter().map(row));
+    let has_plan = |node: &&Node| node.moves.len() + node.unplaced.len() > 0 || !node.quorum_loss.is_empty();
+    for node in capacity.nodes.iter().filter(has_plan) {
         let _ = writeln!(text, "\nIf {} fails:", node.name);
         if !node.quorum_loss.is_empty() {
             let _ = writeln!(text, "  the HA guests of all nodes are affected: {}", node.quorum_loss);

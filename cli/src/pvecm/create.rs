@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use clap::ArgAction;
 use quorate_proto::gateway::v1::{self as proto, CreateClusterRequest};
 use quorate_types::ClusterName;
 use serde::Serialize;
 
 use super::links::{LegacyOptions, LinkOptions};
 use crate::{
+    args::BooleanArg as _,
     client::Client,
     error::Error,
     number::{count, positive},
-    output::{Output, remark},
+    output::{Output, dry_run_text, note, warn_all},
     time::milliseconds,
 };
 
@@ -49,19 +49,7 @@ pub(crate) struct Args {
     #[arg(long)]
     dry_run: bool,
     /// Create the cluster even if another cluster on the network has this name
-    #[arg(
-        long,
-        visible_alias = "even-if-name-taken",
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        require_equals = true,
-        default_value = "false",
-        default_missing_value = "true",
-        hide_default_value = true,
-        hide_possible_values = true,
-        value_parser = clap::builder::BoolishValueParser::new(),
-        value_name = "0|1"
-    )]
+    #[arg(long, visible_alias = "even-if-name-taken", boolean_off_by_default())]
     force: bool,
     #[command(flatten)]
     links: LinkOptions,
@@ -95,7 +83,7 @@ struct Created {
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let links = args.links.links_with(&args.legacy)?;
-    links.notes.iter().for_each(|note| remark("note", note));
+    links.notes.iter().for_each(note);
     let name = args.name.to_string();
     let request = CreateClusterRequest {
         cluster_name: name.clone(),
@@ -116,9 +104,8 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         validate_only: args.dry_run,
         force: args.force,
     };
-    let answer = client.cluster().create_cluster(client.request(request)).await?;
-    let answer = answer.into_inner();
-    answer.warnings.iter().for_each(|warning| remark("warning", warning));
+    let answer = client.cluster().create_cluster(client.request(request)).await?.into_inner();
+    warn_all(&answer.warnings);
     let created = Created {
         cluster_name: name,
         corosync_conf: answer.corosync_conf,
@@ -132,11 +119,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 
 fn text(created: &Created) -> String {
     if created.dry_run {
-        let steps: String = created.steps.iter().map(|step| format!("  - {step}\n")).collect();
-        return format!(
-            "cluster {} can be created; nothing was changed. Steps:\n{steps}",
-            created.cluster_name
-        );
+        return dry_run_text(&format!("cluster {} can be created", created.cluster_name), &created.steps);
     }
     let mut text = format!("cluster {} created, this node is its first member\n", created.cluster_name);
     if let Some(worst) = created.detection_worst_case_ms {

@@ -1,13 +1,13 @@
 //! `pvecm delnode`: remove a node that is off for good. Source: pvecm(1).
 
-use clap::ArgAction;
 use quorate_proto::gateway::v1::RemoveNodeRequest;
 use serde::Serialize;
 
 use crate::{
+    args::BooleanArg as _,
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, dry_run_text, remark, warn},
 };
 
 /// Permanently remove a powered-off node from the cluster.
@@ -26,19 +26,7 @@ pub(crate) struct Args {
     #[arg(value_name = "NODE")]
     node: String,
     /// Remove the node even if it is online
-    #[arg(
-        long,
-        visible_alias = "even-if-online",
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        require_equals = true,
-        default_value = "false",
-        default_missing_value = "true",
-        hide_default_value = true,
-        hide_possible_values = true,
-        value_parser = clap::builder::BoolishValueParser::new(),
-        value_name = "0|1"
-    )]
+    #[arg(long, visible_alias = "even-if-online", boolean_off_by_default())]
     force: bool,
     /// Run all checks and print the steps without changing anything
     #[arg(long)]
@@ -70,8 +58,7 @@ struct Removed {
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (node, dry_run) = (args.node, args.dry_run);
     let request = RemoveNodeRequest { node: node.clone(), force: args.force, validate_only: dry_run };
-    let answer = client.cluster().remove_node(client.request(request)).await?;
-    let answer = answer.into_inner();
+    let answer = client.cluster().remove_node(client.request(request)).await?.into_inner();
     let removed = Removed {
         node,
         config_version: answer.config_version,
@@ -88,7 +75,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         removed.hints.iter().for_each(|hint| remark("hint", hint));
     } else if !removed.guests.is_empty() {
         // Nobody should find out later that guests are gone from the lists.
-        remark("warning", &guests(&removed));
+        warn(guests(&removed));
     }
     // The original prints nothing on success, and scripts rely on it.
     out.answer(&removed, || text(&removed))
@@ -109,8 +96,7 @@ fn text(removed: &Removed) -> String {
     if !removed.dry_run {
         return String::new();
     }
-    let steps: String = removed.steps.iter().map(|step| format!("  - {step}\n")).collect();
-    format!("node '{}' can be removed; nothing was changed. Steps:\n{steps}", removed.node)
+    dry_run_text(&format!("node '{}' can be removed", removed.node), &removed.steps)
 }
 
 #[cfg(test)]

@@ -9,18 +9,15 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use quorate_proto::gateway::v1::{ExamineClusterRequest, ExamineClusterResponse, Finding, NodeFacts};
 use quorate_types::Reason;
 use serde::Serialize;
-use tonic::{Request, Status};
+use tonic::Status;
 
-use super::{
-    health::Found,
-    view::{is_clusterd_down, rfc3339},
-};
+use super::{health::Found, view::is_clusterd_down};
 use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, columns, printable},
-    time::milliseconds,
+    output::{Output, printable, tabulate},
+    time::{milliseconds, rfc3339},
 };
 
 /// How long all nodes together may take: each has ten seconds, and five to be reached.
@@ -117,14 +114,10 @@ impl From<ExamineClusterResponse> for Document {
 }
 
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let read = |path: &PathBuf| {
-        let content =
-            std::fs::read(path).map_err(|source| Error::ReadInput { path: path.clone(), source })?;
-        Ok::<_, Error>(String::from_utf8_lossy(&content).into_owned())
-    };
-    let corosync_conf = args.conf.as_ref().map(read).transpose()?.unwrap_or_default();
-    let mut request = Request::new(ExamineClusterRequest { corosync_conf });
-    request.set_timeout(client.timeout_or(TIMEOUT));
+    let read = |path: &PathBuf| std::fs::read(path).map_err(Error::unreadable(path));
+    let content = args.conf.as_ref().map(read).transpose()?.unwrap_or_default();
+    let corosync_conf = String::from_utf8_lossy(&content).into_owned();
+    let request = client.slow_request(ExamineClusterRequest { corosync_conf }, TIMEOUT);
     let document = Document::from(match client.diagnostics().examine_cluster(request).await {
         Ok(response) => response.into_inner(),
         Err(status) => clusterd_down(&status).ok_or_else(|| Error::from(status))?,
@@ -162,9 +155,7 @@ fn text(document: &Document) -> String {
             [&node.name, &node.version, &node.address, quorate, &node.tree_version.to_string(), &sync, ends];
         cells.map(|cell| printable(cell).into_owned()).to_vec()
     };
-    let rows: Vec<Vec<String>> =
-        std::iter::once(header.map(str::to_owned).to_vec()).chain(document.nodes.iter().map(row)).collect();
-    columns(&rows) + &details(document) + &totals(document)
+    tabulate(&header, document.nodes.iter().map(row)) + &details(document) + &totals(document)
 }
 
 fn details(document: &Document) -> String {

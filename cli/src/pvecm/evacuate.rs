@@ -1,6 +1,6 @@
 //! `pvecm evacuate`: migrates all guests off a node. clusterd runs the evacuation; this command prints its events.
 
-use std::{collections::BTreeSet, pin::pin, time::Duration};
+use std::{collections::BTreeSet, pin::pin};
 
 use prost::Message as _;
 use quorate_proto::cluster::v1::{
@@ -20,11 +20,9 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, remark},
+    output::{Output, note, warn},
     procedure,
 };
-
-const CANCEL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Migrate all guests off a node, so that it can be serviced or removed.
 ///
@@ -65,15 +63,10 @@ pub(crate) struct Args {
     strict: bool,
     /// Show each guest's target and any obstacles, without changing anything
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
 }
 
 impl Args {
-    /// Whether the command may change something.
-    pub(super) const fn may_change(&self) -> bool {
-        !self.dry_run
-    }
-
     fn options(&self) -> EvacuationOptions {
         EvacuationOptions {
             node: self.node.clone(),
@@ -110,7 +103,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let started = EvacuationServiceClient::new(client.channel()).evacuate_node(request).await?.into_inner();
     if started.already_running {
         let node = &args.node;
-        remark("warning", &format!("node '{node}' is already being evacuated; following that evacuation"));
+        warn(format!("node '{node}' is already being evacuated; following that evacuation"));
     }
     let mut report = Report::default();
     let result = follow(client, &started.procedure_id, interrupts, &mut report, out).await?;
@@ -152,24 +145,17 @@ async fn follow(
             }
             _ = interrupts.recv() => {
                 let Some(cancellation) = &cancellation else {
-                    remark("note", "aborting the migrations in progress; committed ones will complete");
-                    cancellation = Some(tokio::spawn(cancel(client.clone(), id.to_owned())));
+                    note("aborting the migrations in progress; committed ones will complete");
+                    cancellation = Some(tokio::spawn(procedure::cancel_when_reachable(client.clone(), id.to_owned())));
                     continue;
                 };
                 if !cancellation.is_finished() {
-                    remark("warning", "clusterd has not confirmed the cancellation; the evacuation may continue");
+                    warn("clusterd has not confirmed the cancellation; the evacuation may continue");
                 }
                 report.abandon();
                 return Ok(None);
             }
         }
-    }
-}
-
-/// Requests cancellation, and retries while clusterd restarts.
-async fn cancel(client: Client, id: String) {
-    while procedure::cancel(&client, &id).await.is_err() {
-        tokio::time::sleep(CANCEL_RETRY_INTERVAL).await;
     }
 }
 
@@ -202,7 +188,7 @@ impl Report {
             &Event::Migrated(Migrated { vmid, ref target, downtime_ms, duration_ms, ref problems }) => {
                 self.forget(vmid);
                 self.moved.insert(vmid);
-                problems.iter().for_each(|problem| remark("warning", &format!("{vmid}: {problem}")));
+                problems.iter().for_each(|problem| warn(format!("{vmid}: {problem}")));
                 Line::Moved { vmid, target, downtime_ms, duration_ms, problems }
             }
             Event::Remaining(Remaining { vmid, reasons }) => {
@@ -255,7 +241,7 @@ async fn dry_run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(
         out.line(&line, || text)?;
     }
     if is_blocked {
-        remark("note", "no guest would be migrated; use --partial to migrate those that have a target");
+        note("no guest would be migrated; use --partial to migrate those that have a target");
     }
     if is_empty {
         out.line(&Line::Ended { moved: 0, left: 0 }, || format!("node '{}' has no guests", args.node))?;

@@ -15,8 +15,8 @@ use crate::{
     client::Client,
     error::Error,
     number::positive,
-    output::{Output, remark},
-    time::{DurationError, local, parse_duration, timestamp},
+    output::{Output, note, warn},
+    time::{DurationError, local, parse_duration, rfc3339, timestamp},
 };
 
 /// What the operator takes upon himself.
@@ -95,19 +95,15 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let lifetime =
         args.lifetime.and_then(|it| prost_types::Duration::try_from(it.0.unwrap_or_default()).ok());
     let request = OverrideVotesRequest { expected_votes: args.votes, lifetime, validate_only: args.dry_run };
-    let answer = client.cluster().override_votes(client.request(request)).await?;
-    let answer = answer.into_inner();
+    let answer = client.cluster().override_votes(client.request(request)).await?.into_inner();
     if !args.dry_run {
-        remark("warning", WARNING);
-        remark("note", &end(&answer));
+        warn(WARNING);
+        note(end(&answer));
         if !answer.quorate {
-            remark("warning", "this partition still has no quorum; 'pvecm status' shows the missing votes");
+            warn("this partition still has no quorum; 'pvecm status' shows the missing votes");
         }
         if args.lifetime.is_some() && answer.expires.is_some() {
-            remark(
-                "warning",
-                "HA guests stop running if quorum ends with the override; omit --for to prevent that",
-            );
+            warn("HA guests stop running if quorum ends with the override; omit --for to prevent that");
         }
     }
     let expected = Expected {
@@ -115,7 +111,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         total_votes: answer.total_votes,
         quorum: answer.quorum,
         quorate: answer.quorate,
-        expires: view::rfc3339(answer.expires.as_ref()),
+        expires: rfc3339(answer.expires.as_ref()),
         missing: answer.missing.clone(),
         dry_run: args.dry_run,
     };

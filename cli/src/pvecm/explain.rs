@@ -10,7 +10,7 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, columns},
+    output::{Output, non_empty, tabulate},
 };
 
 /// Show the best node for a guest, and why each other node is worse or cannot take it.
@@ -134,7 +134,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let ExplainGuestResponse { guest, chosen, nodes, .. } = response?.into_inner();
     let explanation = Explanation {
         guest: guest.into(),
-        chosen: Some(chosen).filter(|node| !node.is_empty()),
+        chosen: non_empty(chosen),
         nodes: nodes.into_iter().map(Verdict::from).collect(),
     };
     out.answer(&explanation, || text(&explanation, args.event))?;
@@ -157,8 +157,7 @@ fn text(Explanation { guest, chosen, nodes }: &Explanation, event: Option<Event>
         }
         (Some(Event::Failure), None) => format!("If {home} fails, it fits on no other node."),
     };
-    let header = ["NODE", "VERDICT", "WHY"].map(str::to_owned).to_vec();
     let row = |one: &Verdict| vec![one.node.clone(), one.outcome.to_owned(), one.summary.clone()];
-    let rows: Vec<Vec<String>> = std::iter::once(header).chain(nodes.iter().map(row)).collect();
-    format!("{label} is on {home}. {result}\n\n{}", columns(&rows))
+    let table = tabulate(&["NODE", "VERDICT", "WHY"], nodes.iter().map(row));
+    format!("{label} is on {home}. {result}\n\n{table}")
 }

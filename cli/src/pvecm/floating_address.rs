@@ -11,12 +11,11 @@ use quorate_proto::cluster::v1::{
 use serde::Serialize;
 use serde_json::json;
 
-use super::view;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, remark},
-    time::{local, milliseconds, timestamp},
+    output::{Output, non_empty, tabulate, warn_all},
+    time::{local, milliseconds, rfc3339, timestamp},
 };
 
 /// Set, show or remove the cluster's floating address.
@@ -24,20 +23,14 @@ use crate::{
 /// One healthy, quorate node holds the address and serves the API and the web UI on it. It moves at once when that node stops or
 /// enters maintenance, and within 5 s when it dies if there are three or more nodes;
 /// 'show' prints the time for this cluster. See docs/guide/floating-address.md.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm floating-address set 192.0.2.10/24
   pvecm floating-address set 192.0.2.10/24 2001:db8::10/64 --dns-name pve.example.org
   pvecm floating-address show
   pvecm floating-address remove")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     /// Set the floating address, replacing the whole previous setting
     Set {
         /// An unused IPv4 address, IPv6 address, or one of each, with prefix length
@@ -56,10 +49,10 @@ enum Action {
     Remove,
 }
 
-impl Args {
+impl Action {
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
-        !matches!(self.action, Action::Show)
+        !matches!(self, Self::Show)
     }
 }
 
@@ -91,16 +84,12 @@ struct Node {
     interfaces: Vec<String>,
 }
 
-fn given(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
-}
-
 impl Setting {
     fn new(address: Option<FloatingAddress>) -> Self {
         let FloatingAddress { ipv4, ipv6, interface, dns_names } = address.unwrap_or_default();
         Self {
-            addresses: [ipv4, ipv6].into_iter().filter_map(given).collect(),
-            interface: given(interface),
+            addresses: [ipv4, ipv6].into_iter().filter_map(non_empty).collect(),
+            interface: non_empty(interface),
             dns_names,
         }
     }
@@ -120,7 +109,7 @@ impl Node {
     fn row(&self) -> Vec<String> {
         let cells =
             [self.name.clone(), self.state.to_owned(), self.interfaces.join(","), self.reason.clone()];
-        cells.map(|cell| given(cell).unwrap_or_else(|| "-".to_owned())).to_vec()
+        cells.map(|cell| non_empty(cell).unwrap_or_else(|| "-".to_owned())).to_vec()
     }
 }
 
@@ -128,9 +117,9 @@ impl Shown {
     fn new(status: GetFloatingAddressResponse) -> Self {
         Self {
             setting: Setting::new(status.address),
-            holder: given(status.holder),
-            held_since: view::rfc3339(status.held_since.as_ref()),
-            problem: given(status.problem),
+            holder: non_empty(status.holder),
+            held_since: rfc3339(status.held_since.as_ref()),
+            problem: non_empty(status.problem),
             failover_ms: milliseconds(status.failover_time.as_ref()),
             nodes: status.nodes.into_iter().map(Node::new).collect(),
         }
@@ -148,9 +137,9 @@ impl Shown {
         );
         let mut text = String::new();
         for (label, value) in [
-            ("Address:", given(self.setting.addresses.join(", "))),
+            ("Address:", non_empty(self.setting.addresses.join(", "))),
             ("Interface:", self.setting.interface.clone()),
-            ("DNS names:", given(self.setting.dns_names.join(", "))),
+            ("DNS names:", non_empty(self.setting.dns_names.join(", "))),
             ("Holder:", holder.or_else(|| Some("none".to_owned()))),
             ("Problem:", self.problem.clone()),
             ("Failover:", Some(failover)),
@@ -159,9 +148,8 @@ impl Shown {
                 let _ = writeln!(text, "{label:<11}{value}");
             }
         }
-        let mut rows = vec![["NODE", "STATE", "INTERFACE", "REASON"].map(str::to_owned).to_vec()];
-        rows.extend(self.nodes.iter().map(Node::row));
-        format!("{text}\n{}", columns(&rows))
+        let table = tabulate(&["NODE", "STATE", "INTERFACE", "REASON"], self.nodes.iter().map(Node::row));
+        format!("{text}\n{table}")
     }
 }
 
@@ -174,9 +162,9 @@ fn of_family(addresses: &[String], is_ipv6: bool) -> Result<String, Error> {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut service = FloatingAddressServiceClient::new(client.channel());
-    match args.action {
+    match action {
         Action::Set { addresses, interface, dns_names } => {
             let (ipv4, ipv6) = (of_family(&addresses, false)?, of_family(&addresses, true)?);
             let address =
@@ -184,19 +172,19 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             let response =
                 service.set_floating_address(client.request(SetFloatingAddressRequest { address })).await;
             let response = response?.into_inner();
-            response.warnings.iter().for_each(|warning| remark("warning", warning));
+            warn_all(&response.warnings);
             let setting = Setting::new(response.address);
             out.answer(&setting, || {
                 let addresses = setting.addresses.join(" and ");
                 format!("the floating address is {addresses}; 'pvecm floating-address show' names its holder in a few seconds\n")
-            })?;
+            })
         }
         Action::Show => {
             let response = service.get_floating_address(client.request(GetFloatingAddressRequest {})).await;
             let response = response?.into_inner();
             let since = timestamp(response.held_since.as_ref()).map(local);
             let shown = Shown::new(response);
-            out.answer(&shown, || shown.text(since))?;
+            out.answer(&shown, || shown.text(since))
         }
         Action::Remove => {
             let response =
@@ -207,8 +195,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             } else {
                 "the cluster has no floating address\n"
             };
-            out.answer(&json!({ "removed": removed }), || text.to_owned())?;
+            out.answer(&json!({ "removed": removed }), || text.to_owned())
         }
     }
-    Ok(())
 }

@@ -9,7 +9,7 @@ use super::view;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns},
+    output::{Output, tabulate},
 };
 
 /// List the process groups of the ring and their members.
@@ -61,14 +61,14 @@ pub(super) async fn run(_: &Args, client: &Client, out: &mut Output<'_>) -> Resu
 }
 
 fn text(groups: &[Group]) -> String {
-    let mut rows = vec![["GROUP", "NODEID", "NODE", "PID"].map(str::to_owned).to_vec()];
+    let mut rows = Vec::new();
     for group in groups {
         for process in &group.processes {
             let node = process.node.as_deref().unwrap_or("-").to_owned();
             rows.push(vec![group.name.clone(), process.node_id.to_string(), node, process.pid.to_string()]);
         }
     }
-    columns(&rows)
+    tabulate(&["GROUP", "NODEID", "NODE", "PID"], rows)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns},
+    output::{Output, tabulate},
 };
 
 /// List all guests of the cluster and the node that owns each.
@@ -28,24 +28,17 @@ struct Listed {
     r#type: String,
 }
 
-impl From<Guest> for Listed {
-    fn from(guest: Guest) -> Self {
-        Self { vmid: guest.vmid, node: guest.node, r#type: guest.r#type }
-    }
-}
-
 pub(super) async fn run(_args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListGuestsRequest::default());
     let guests = client.status().list_guests(request).await?.into_inner().guests;
-    let guests: Vec<Listed> = guests.into_iter().map(Listed::from).collect();
+    let listed = |Guest { vmid, node, r#type, .. }| Listed { vmid, node, r#type };
+    let guests: Vec<Listed> = guests.into_iter().map(listed).collect();
     out.answer(&guests, || text(&guests))
 }
 
 fn text(guests: &[Listed]) -> String {
-    let header = ["VMID", "NODE", "TYPE"].map(str::to_owned).to_vec();
     let row = |guest: &Listed| vec![guest.vmid.to_string(), guest.node.clone(), guest.r#type.clone()];
-    let rows: Vec<Vec<String>> = std::iter::once(header).chain(guests.iter().map(row)).collect();
-    columns(&rows)
+    tabulate(&["VMID", "NODE", "TYPE"], guests.iter().map(row))
 }
 
 #[cfg(test)]

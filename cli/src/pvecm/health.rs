@@ -10,31 +10,24 @@ use quorate_proto::gateway::v1::{
 use serde::Serialize;
 use serde_json::json;
 
-use super::view::rfc3339;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, printable, remark},
-    time::{local, parse_duration, timestamp},
+    output::{Output, non_empty, printable, tabulate, warn},
+    time::{local, parse_duration, rfc3339, timestamp},
 };
 
 /// List the cluster's findings, and mute known ones.
 ///
 /// Every node updates the list every 10 s; 'pvecm doctor' runs all checks at once. A muted finding stays in the list, but causes no
 /// notification and does not affect the exit status of 'pvecm doctor'. See docs/reference/doctor.md.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm health list
   pvecm health mute STORAGE_OFFLINE --object storage:nas --for 2d --reason 'being replaced'
   pvecm health unmute STORAGE_OFFLINE --object storage:nas")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     /// List the findings and the mutes
     List,
     /// Mute current and future findings for a time
@@ -53,7 +46,7 @@ enum Action {
 }
 
 #[derive(Debug, clap::Args)]
-struct Scope {
+pub(crate) struct Scope {
     /// ID of the findings, such as LINK_DOWN
     id: String,
     /// Only findings of this node
@@ -74,10 +67,10 @@ impl Scope {
     }
 }
 
-impl Args {
+impl Action {
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
-        !matches!(self.action, Action::List)
+        !matches!(self, Self::List)
     }
 }
 
@@ -113,28 +106,25 @@ struct Muted {
     user: String,
 }
 
-fn given(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
-}
-
 impl From<Finding> for Found {
     fn from(finding: Finding) -> Self {
         let severity = severity_name(finding.severity());
         let Finding { id, node, reason, way_out, object, since, mute, .. } = finding;
         let (since, mute) = (rfc3339(since.as_ref()), mute.map(Muted::from));
-        Self { id, node: given(node), reason, way_out, severity, object: given(object), since, mute }
+        Self { id, node: non_empty(node), reason, way_out, severity, object: non_empty(object), since, mute }
     }
 }
 
 impl From<Mute> for Muted {
     fn from(Mute { id, node, object, reason, until, user }: Mute) -> Self {
-        Self { id, node: given(node), object: given(object), reason, until: rfc3339(until.as_ref()), user }
+        let (node, object) = (non_empty(node), non_empty(object));
+        Self { id, node, object, reason, until: rfc3339(until.as_ref()), user }
     }
 }
 
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+pub(super) async fn run(action: &Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut service = client.diagnostics();
-    match &args.action {
+    match action {
         Action::List => {
             let request = client.request(ListFindingsRequest {});
             let list = service.list_findings(request).await?.into_inner();
@@ -145,7 +135,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
                 "mutes": list.mutes.iter().cloned().map(Muted::from).collect::<Vec<_>>(),
                 "examined": rfc3339(list.examined.as_ref()),
             });
-            out.answer(&document, || text(&list))?;
+            out.answer(&document, || text(&list))
         }
         Action::Mute { scope, period, reason } => {
             let ([id, node, object], duration) = (scope.fields(), (*period).try_into().ok());
@@ -153,20 +143,19 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
                 client.request(MuteFindingRequest { id, node, object, reason: reason.clone(), duration });
             let response = service.mute_finding(request).await?.into_inner();
             if response.matched == 0 {
-                remark("warning", "no current finding matches this mute; see 'pvecm health list'");
+                warn("no current finding matches this mute; see 'pvecm health list'");
             }
             let mute = response.mute.unwrap_or_default();
             let line = format!("{} is muted until {}\n", mute.id, time(mute.until.as_ref()));
-            out.answer(&json!({ "mute": Muted::from(mute), "matched": response.matched }), || line)?;
+            out.answer(&json!({ "mute": Muted::from(mute), "matched": response.matched }), || line)
         }
         Action::Unmute(scope) => {
             let [id, node, object] = scope.fields();
             let request = client.request(UnmuteFindingRequest { id: id.clone(), node, object });
             service.unmute_finding(request).await?;
-            out.answer(&json!({ "id": id }), || format!("removed the mute of {id}\n"))?;
+            out.answer(&json!({ "id": id }), || format!("removed the mute of {id}\n"))
         }
     }
-    Ok(())
 }
 
 fn time(time: Option<&prost_types::Timestamp>) -> String {
@@ -193,13 +182,12 @@ fn text(list: &ListFindingsResponse) -> String {
         blocks.push("no findings\n".to_owned());
     }
     if !list.mutes.is_empty() {
-        let mut rows = vec![["MUTED", "NODE", "OBJECT", "UNTIL", "BY", "REASON"].map(str::to_owned).to_vec()];
-        rows.extend(list.mutes.iter().map(|mute| {
+        let rows = list.mutes.iter().map(|mute| {
             let until = time(mute.until.as_ref());
             let cells = [&mute.id, &mute.node, &mute.object, &until, &mute.user, &mute.reason];
             cells.map(|cell| printable(if cell.is_empty() { "*" } else { cell }).into_owned()).to_vec()
-        }));
-        blocks.push(columns(&rows));
+        });
+        blocks.push(tabulate(&["MUTED", "NODE", "OBJECT", "UNTIL", "BY", "REASON"], rows));
     }
     blocks.join("\n")
 }

@@ -33,9 +33,7 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<(), Error> {
-    let written = write(&args.file);
-    written.map_err(|source| Error::WriteKey { path: args.file.clone(), source })?;
-    Ok(())
+    write(&args.file).map_err(|source| Error::WriteKey { path: args.file.clone(), source })
 }
 
 fn write(path: &Path) -> io::Result<()> {

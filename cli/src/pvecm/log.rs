@@ -6,8 +6,8 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, printable},
-    time::{local, timestamp},
+    output::{Output, printable, tabulate},
+    time::{local, rfc3339, timestamp},
 };
 
 /// Show the cluster log, newest entry first.
@@ -44,7 +44,7 @@ struct Entry {
 impl From<LogEntry> for Entry {
     fn from(entry: LogEntry) -> Self {
         Self {
-            time: timestamp(entry.time.as_ref()).map(|time| time.to_string()),
+            time: rfc3339(entry.time.as_ref()),
             node: entry.node,
             user: entry.user,
             tag: entry.tag,
@@ -64,14 +64,14 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 }
 
 fn text(entries: &[LogEntry]) -> String {
-    let mut rows = vec![["TIME", "NODE", "USER", "TAG", "MESSAGE"].map(str::to_owned).to_vec()];
+    let mut rows = Vec::new();
     for entry in entries {
         let time = timestamp(entry.time.as_ref()).map_or_else(|| "-".to_owned(), local);
         let texts = [&entry.node, &entry.user, &entry.tag, &entry.message];
         let texts = texts.into_iter().map(|text| printable(text).into_owned());
         rows.push(std::iter::once(time).chain(texts).collect());
     }
-    columns(&rows)
+    tabulate(&["TIME", "NODE", "USER", "TAG", "MESSAGE"], rows)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, remark},
+    output::{Output, note},
 };
 use report::{Guest, print_plan, print_status};
 
@@ -37,26 +37,13 @@ const OUTAGE_MAX: Duration = Duration::from_secs(120);
 ///
 /// The mode lasts across reboots. Running VMs are migrated live with their local disks, and containers are restarted. Stopped
 /// guests stay. A guest that is started on the node or migrated to it is moved away again.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm maintenance enable hp1
   pvecm maintenance status
   pvecm maintenance disable hp1")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-impl Args {
-    /// Whether the command may modify the cluster.
-    pub(super) const fn may_change(&self) -> bool {
-        matches!(self.action, Action::Enable(Enable { dry_run: false, .. }) | Action::Disable(_))
-    }
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     Enable(Enable),
     Disable(Disable),
     /// Show the nodes in maintenance, the progress of their guests, and a running rebalancing
@@ -71,6 +58,13 @@ Examples:
     },
 }
 
+impl Action {
+    /// Whether the command may modify the cluster.
+    pub(super) const fn may_change(&self) -> bool {
+        matches!(self, Self::Enable(Enable { dry_run: false, .. }) | Self::Disable(_))
+    }
+}
+
 /// Put a node into maintenance, and wait until it is drained.
 ///
 /// If a running guest fits on no other node, nothing is changed unless --unplaced is given. Ctrl-C only ends the wait. Repeat the
@@ -81,7 +75,7 @@ Examples:
   pvecm maintenance enable hp1 --dry-run
   pvecm maintenance enable hp1
   pvecm maintenance enable hp1 --unplaced shutdown")]
-struct Enable {
+pub(crate) struct Enable {
     /// Node to drain
     #[arg(value_name = "NODE")]
     node: String,
@@ -112,7 +106,7 @@ enum Unplaced {
 Examples:
   pvecm maintenance disable hp1
   pvecm maintenance disable hp1 --no-return")]
-struct Disable {
+pub(crate) struct Disable {
     /// Node in maintenance
     #[arg(value_name = "NODE")]
     node: String,
@@ -124,11 +118,14 @@ struct Disable {
     no_wait: bool,
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    match args.action {
+pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    match action {
         Action::Enable(args) => enable(&args, client, out).await,
         Action::Disable(args) => disable(&args, client, out).await,
-        Action::Status { node } => show(node.unwrap_or_default(), client, out).await,
+        Action::Status { node } => {
+            let node = node.unwrap_or_default();
+            print_status(&node, &get(&node, client).await?, out)
+        }
     }
 }
 
@@ -192,7 +189,7 @@ impl Follower {
                 Err(error) => error,
             };
             if began.elapsed() >= OUTAGE_MAX {
-                remark("note", "the request stays in effect; see 'pvecm maintenance status'");
+                note("the request stays in effect; see 'pvecm maintenance status'");
                 return Err(error.into());
             }
         }
@@ -249,10 +246,4 @@ async fn follow(node: &str, enable: bool, client: &Client, out: &mut Output<'_>)
         }
     };
     out.line(&json!({ "event": phase, "node": node }), || text)
-}
-
-async fn show(node: String, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let status = get(&node, client).await?;
-    print_status(&node, &status, out)?;
-    Ok(())
 }

@@ -1,6 +1,7 @@
 //! `pvecm`: create, join, inspect and shrink a cluster, and work with its replicated files.
 //!
-//! One file per command. Each has its `Args` (what can be typed) and a `run` (one call, one answer).
+//! One file per command. Each has its `Args` (what can be typed) or, if it has subcommands, its `Action`, and a `run`
+//! (one call, one answer).
 
 mod add;
 mod adopt;
@@ -8,7 +9,7 @@ mod apiver;
 mod capacity;
 pub(crate) mod cfg;
 mod completion;
-pub mod corosync;
+pub(crate) mod corosync;
 mod create;
 mod delnode;
 mod doctor;
@@ -59,8 +60,6 @@ use crate::global::Global;
     name = "pvecm",
     version,
     disable_help_subcommand = true,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = EXAMPLES
 )]
@@ -90,7 +89,7 @@ Exit status:
 
 Options may also be written with one dash (-votes 1) and with '-' or '_' between their words.";
 
-/// The commands. What `help` says about each stands at its `Args`.
+/// The commands. What `help` says about each stands at its `Args` or `Action`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Create(create::Args),
@@ -107,22 +106,33 @@ pub(crate) enum Command {
     Shutdown(shutdown::Args),
     Explain(explain::Args),
     Capacity(capacity::Args),
-    RollingUpdate(rolling_update::Args),
-    Maintenance(maintenance::Args),
+    #[command(subcommand)]
+    RollingUpdate(rolling_update::Action),
+    #[command(subcommand)]
+    Maintenance(maintenance::Action),
     Rebalance(rebalance::Args),
     Doctor(doctor::Args),
-    Health(health::Args),
-    Qdevice(qdevice::Args),
-    Link(link::Args),
-    FloatingAddress(floating_address::Args),
-    Notification(notification::Args),
-    Procedure(procedure::Args),
+    #[command(subcommand)]
+    Health(health::Action),
+    #[command(subcommand)]
+    Qdevice(qdevice::Action),
+    #[command(subcommand)]
+    Link(link::Action),
+    #[command(subcommand)]
+    FloatingAddress(floating_address::Action),
+    #[command(subcommand)]
+    Notification(notification::Action),
+    #[command(subcommand)]
+    Procedure(procedure::Action),
     Groups(groups::Args),
     Netcheck(netcheck::Args),
-    Token(token::Args),
+    #[command(subcommand)]
+    Token(token::Action),
     Web(web::Args),
-    User(user::Args),
-    Cfg(cfg::Args),
+    #[command(subcommand)]
+    User(user::Action),
+    #[command(subcommand)]
+    Cfg(cfg::Action),
     Guests(guests::Args),
     Log(log::Args),
     Keygen(keygen::Args),

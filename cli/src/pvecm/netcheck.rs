@@ -16,7 +16,7 @@ use crate::{
     exit::Exit,
     number::positive,
     output::{Output, columns},
-    time::{DurationError, parse_duration},
+    time::parse_duration,
 };
 
 /// Nodes in one check: one bit each in a hello.
@@ -59,24 +59,20 @@ pub(crate) struct Args {
     #[arg(long, value_parser = positive, value_name = "COUNT")]
     count: Option<u32>,
     /// Interval between probes to a node, at least 1ms [default: 1ms; with --soak: 1s]
-    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     interval: Option<Duration>,
     /// Send one probe per second for ten minutes
     #[arg(long)]
     soak: bool,
     /// Maximum time to wait for the other nodes
-    #[arg(long, value_parser = duration, default_value = "2m", value_name = "DURATION")]
+    #[arg(long, value_parser = parse_duration, default_value = "2m", value_name = "DURATION")]
     wait: Duration,
     /// Packet loss in percent at which a pair fails
     #[arg(long, default_value_t = 1.0, value_name = "PERCENT")]
     loss_limit: f64,
     /// Round-trip time (average or 99th percentile) at which a pair fails
-    #[arg(long, value_parser = duration, default_value = "2ms", value_name = "DURATION")]
+    #[arg(long, value_parser = parse_duration, default_value = "2ms", value_name = "DURATION")]
     rtt_limit: Duration,
-}
-
-fn duration(text: &str) -> Result<Duration, DurationError> {
-    parse_duration(text)
 }
 
 pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<(), Error> {

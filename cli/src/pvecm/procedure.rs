@@ -6,32 +6,25 @@ use quorate_proto::cluster::v1::{
 };
 use serde::Serialize;
 
-use super::view::rfc3339;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, printable},
+    output::{Output, printable, tabulate},
     procedure::{cancel, follow, print_event},
-    time::{local, timestamp},
+    time::{local, rfc3339, timestamp},
 };
 
 /// List, follow and cancel the procedures of a node.
 ///
 /// Link changes, QDevice changes, SSH key updates, restores and evacuations run in clusterd, on the node where they were
 /// started. They continue if their command is killed, and resume after a restart. A node keeps its last 50 finished procedures.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm procedure list
   pvecm procedure watch 5f0c3a91d27be448
   pvecm procedure cancel 5f0c3a91d27be448 --at hp2")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     /// List running and finished procedures, newest first
     List,
     /// Print the events of a procedure until it ends; fails if the procedure fails
@@ -63,28 +56,27 @@ struct Listed<'a> {
     error: Option<&'a str>,
 }
 
-impl Args {
+impl Action {
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
-        matches!(self.action, Action::Cancel { .. })
+        matches!(self, Self::Cancel { .. })
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    match args.action {
-        Action::List => list(client, out).await?,
+pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    match action {
+        Action::List => list(client, out).await,
         Action::Watch { id } => {
             follow::<()>(client, &id, print_event).await?;
             let json = serde_json::json!({ "id": id, "state": "succeeded" });
-            out.answer(&json, || format!("procedure {id} succeeded\n"))?;
+            out.answer(&json, || format!("procedure {id} succeeded\n"))
         }
         Action::Cancel { id } => {
             cancel(client, &id).await?;
             let text = || format!("cancellation requested; 'pvecm procedure watch {id}' shows the outcome\n");
-            out.answer(&serde_json::json!({ "id": id }), text)?;
+            out.answer(&serde_json::json!({ "id": id }), text)
         }
     }
-    Ok(())
 }
 
 async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
@@ -93,13 +85,12 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let procedures = response?.into_inner().procedures;
     let listed: Vec<Listed<'_>> = procedures.iter().map(listed).collect();
     out.answer(&listed, || {
-        let header = ["ID", "STARTED", "STATE", "DESCRIPTION"].map(str::to_owned).to_vec();
         let row = |procedure: &Procedure| {
             let started = timestamp(procedure.start_time.as_ref()).map(local).unwrap_or_default();
             let description = printable(&procedure.description).into_owned();
             vec![procedure.id.clone(), started, state(procedure).to_owned(), description]
         };
-        columns(&std::iter::once(header).chain(procedures.iter().map(row)).collect::<Vec<_>>())
+        tabulate(&["ID", "STARTED", "STATE", "DESCRIPTION"], procedures.iter().map(row))
     })
 }
 

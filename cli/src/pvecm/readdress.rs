@@ -2,7 +2,6 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use quorate_daemon::client::deadline;
 use quorate_proto::cluster::v1::{
     AddressChangeResult, ChangeAddressRequest, NodeAddress, node_service_client::NodeServiceClient,
 };
@@ -11,7 +10,7 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, dry_run_text, warn_all},
     procedure::{follow, print_event},
 };
 
@@ -80,9 +79,9 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         gateway_address: args.gateway.map(|address| address.to_string()).unwrap_or_default(),
         dry_run: args.dry_run,
     };
-    let request = deadline(request, client.timeout_or(VALIDATION_TIMEOUT));
+    let request = client.slow_request(request, VALIDATION_TIMEOUT);
     let plan = NodeServiceClient::new(client.channel()).change_address(request).await?.into_inner();
-    plan.warnings.iter().for_each(|warning| remark("warning", warning));
+    warn_all(&plan.warnings);
     let mut changed = Changed { dry_run: args.dry_run, steps: plan.steps, ..Changed::default() };
     if !plan.procedure_id.is_empty() {
         let result: AddressChangeResult = follow(client, &plan.procedure_id, print_event).await?;
@@ -98,10 +97,7 @@ fn text(changed: &Changed) -> String {
             format!("this node uses config_version {version}; its gateway is {gateway}\n")
         }
         (Some(gateway), None) => format!("this node's gateway is {gateway}\n"),
-        (None, _) => {
-            let steps: String = changed.steps.iter().map(|step| format!("  - {step}\n")).collect();
-            format!("the change is valid; nothing was changed. Steps:\n{steps}")
-        }
+        (None, _) => dry_run_text("the change is valid", &changed.steps),
     }
 }
 

@@ -23,7 +23,7 @@ Examples:
 pub(crate) struct Args {
     /// Run the migrations
     #[arg(long)]
-    apply: bool,
+    pub(super) apply: bool,
     /// Also move containers, which restarts them
     #[arg(long)]
     containers: bool,
@@ -38,14 +38,7 @@ pub(crate) struct Args {
     no_wait: bool,
     /// Drop the migrations of a running rebalancing that have not started
     #[arg(long, conflicts_with_all = ["apply", "containers", "max_moves", "explain"])]
-    cancel: bool,
-}
-
-impl Args {
-    /// Whether the command may change something.
-    pub(super) const fn may_change(&self) -> bool {
-        self.apply || self.cancel
-    }
+    pub(super) cancel: bool,
 }
 
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
@@ -53,8 +46,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     if args.cancel {
         let response = service.cancel_rebalance(client.request(CancelRebalanceRequest {})).await;
         let dropped = response?.into_inner().dropped;
-        out.answer(&json!({ "dropped": dropped }), || format!("{dropped} migration(s) dropped\n"))?;
-        return Ok(());
+        return out.answer(&json!({ "dropped": dropped }), || format!("{dropped} migration(s) dropped\n"));
     }
     let Args { apply, containers, max_moves, .. } = *args;
     let request =
@@ -62,27 +54,18 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let plan = service.rebalance(request).await?.into_inner();
     let moves: Vec<Move> = plan.moves.iter().map(Move::from).collect();
     let (before, after) = (plan.imbalance_before, plan.imbalance_after);
-    out.line(
-        &json!({ "event": "plan", "moves": moves, "imbalance_before": before, "imbalance_after": after }),
-        || {
-            let (lines, before, after) = (
-                moves
-                    .iter()
-                    .map(if args.explain { Move::explanation } else { Move::text })
-                    .collect::<String>(),
-                before * 100.0,
-                after * 100.0,
-            );
-            if moves.is_empty() {
-                return format!("imbalance: {before:.0}%; no migration would lower it enough");
-            }
-            let hint = if apply { "" } else { "; run them with --apply" };
-            format!(
-                "{lines}imbalance: {before:.0}% now, {after:.0}% after {} migration(s){hint}",
-                moves.len()
-            )
-        },
-    )?;
+    let describe = if args.explain { Move::explanation } else { Move::text };
+    let lines: String = moves.iter().map(describe).collect();
+    let document =
+        json!({ "event": "plan", "moves": moves, "imbalance_before": before, "imbalance_after": after });
+    out.line(&document, || {
+        let (count, before, after) = (moves.len(), before * 100.0, after * 100.0);
+        if moves.is_empty() {
+            return format!("imbalance: {before:.0}%; no migration would lower it enough");
+        }
+        let hint = if apply { "" } else { "; run them with --apply" };
+        format!("{lines}imbalance: {before:.0}% now, {after:.0}% after {count} migration(s){hint}")
+    })?;
     if plan.id == 0 || args.no_wait {
         return Ok(());
     }
@@ -101,8 +84,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
             if moved < run.guests.len() {
                 return Err(blocked(text));
             }
-            out.line(&json!({ "event": "rebalanced", "moved": moved }), || text)?;
-            return Ok(());
+            return out.line(&json!({ "event": "rebalanced", "moved": moved }), || text);
         }
     }
 }

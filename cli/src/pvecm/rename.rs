@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_daemon::client::deadline;
 use quorate_proto::cluster::v1::{RenameNodeRequest, RenameResult, node_service_client::NodeServiceClient};
 use quorate_types::NodeName;
 use serde::Serialize;
@@ -10,7 +9,7 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, dry_run_text, warn_all},
     procedure::{follow, print_event},
 };
 
@@ -49,10 +48,9 @@ struct Renamed {
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (name, dry_run) = (args.name.to_string(), args.dry_run);
-    let request =
-        deadline(RenameNodeRequest { name: name.clone(), dry_run }, client.timeout_or(VALIDATION_TIMEOUT));
+    let request = client.slow_request(RenameNodeRequest { name: name.clone(), dry_run }, VALIDATION_TIMEOUT);
     let plan = NodeServiceClient::new(client.channel()).rename_node(request).await?.into_inner();
-    plan.warnings.iter().for_each(|warning| remark("warning", warning));
+    warn_all(&plan.warnings);
     let old_name = match plan.procedure_id.as_str() {
         "" => None,
         id => Some(follow::<RenameResult>(client, id, print_event).await?.old_name),
@@ -65,9 +63,6 @@ fn text(Renamed { name, old_name, steps, .. }: &Renamed) -> String {
     match old_name {
         Some(old) => format!("node '{old}' is now '{name}'\n"),
         None if steps.is_empty() => format!("this node is already named '{name}'; nothing was changed\n"),
-        None => {
-            let steps: String = steps.iter().map(|step| format!("  - {step}\n")).collect();
-            format!("this node can be renamed; nothing was changed. Steps:\n{steps}")
-        }
+        None => dry_run_text("this node can be renamed", steps),
     }
 }

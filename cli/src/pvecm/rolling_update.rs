@@ -23,7 +23,7 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, remark},
+    output::{Output, note},
     time::parse_duration,
 };
 use report::{Event, Plan, Update, plan_text, status_text};
@@ -39,20 +39,14 @@ const STILL_RUNNING: &str =
 /// For each node in turn, the cluster checks health, quorum and capacity, moves the node's guests away, runs the
 /// update_command in its /etc/quorate/node.toml, reboots it if needed, waits until it is healthy and in sync, and brings
 /// its guests back. The update stops at the first failure. It continues if this command is interrupted or its node reboots.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm rolling-update start --dry-run    show the plan and any obstacles
   pvecm rolling-update start
   pvecm rolling-update status --follow    on any node
   pvecm rolling-update resume             after a pause or a failure")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     /// Start an update and follow it
     #[command(after_long_help = "\
 Examples:
@@ -87,14 +81,14 @@ Examples:
 }
 
 #[derive(Debug, clap::Args)]
-struct Detach {
+pub(crate) struct Detach {
     /// Return at once instead of following the update
     #[arg(long)]
     detach: bool,
 }
 
 #[derive(Debug, clap::Args)]
-struct Start {
+pub(crate) struct Start {
     /// Nodes to update, in this order [default: all by name, this node last]
     #[arg(long, value_name = "NODES", value_delimiter = ',')]
     nodes: Vec<String>,
@@ -124,10 +118,10 @@ enum Reboot {
     Never,
 }
 
-impl Args {
+impl Action {
     /// Whether the command may modify the cluster.
     pub(super) const fn may_change(&self) -> bool {
-        !matches!(self.action, Action::Status { .. } | Action::Start(Start { dry_run: true, .. }))
+        !matches!(self, Self::Status { .. } | Self::Start(Start { dry_run: true, .. }))
     }
 }
 
@@ -151,11 +145,11 @@ impl Start {
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut service = UpdateServiceClient::new(client.channel());
-    let is_cancel = matches!(args.action, Action::Cancel(_));
+    let is_cancel = matches!(action, Action::Cancel(_));
     // The update, and the log line after which to follow it.
-    let (update, after) = match args.action {
+    let (update, after) = match action {
         Action::Start(start) if start.dry_run => {
             let request = client.storage_request(PlanRollingUpdateRequest { options: Some(start.options()) });
             let plan = Plan::from(service.plan_rolling_update(request).await?.into_inner());
@@ -199,7 +193,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let ended = tokio::select! {
         ended = follow(client, &update.id, after, out) => ended?,
         _ = interrupts.recv() => {
-            remark("note", STILL_RUNNING);
+            note(STILL_RUNNING);
             return Err(Error::Reported(Exit::Failed));
         }
     };
@@ -213,7 +207,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
                 .into())
         }
         State::Paused => {
-            remark("note", "'pvecm rolling-update resume' continues the update");
+            note("'pvecm rolling-update resume' continues the update");
             Err(Error::Reported(Exit::Unfit))
         }
         _ => Ok(()),
@@ -222,8 +216,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 
 async fn get(client: &Client, log_after: u64) -> Result<GetRollingUpdateResponse, Error> {
     let request = client.with_new_deadline().request(GetRollingUpdateRequest { log_after });
-    let response = UpdateServiceClient::new(client.channel()).get_rolling_update(request).await;
-    Ok(response?.into_inner())
+    Ok(UpdateServiceClient::new(client.channel()).get_rolling_update(request).await?.into_inner())
 }
 
 /// Like [`get`], but waits while the update restarts this node's daemons.
@@ -244,11 +237,11 @@ async fn get_or_reconnect(client: &Client, log_after: u64) -> Result<GetRollingU
             return Err(error);
         }
         let since = broken_since.get_or_insert_with(|| {
-            remark("note", "this node's daemons do not respond; reconnecting");
+            note("this node's daemons do not respond; reconnecting");
             Instant::now()
         });
         if since.elapsed() >= client.timeout_or(RECONNECT_TIMEOUT) {
-            remark("note", STILL_RUNNING);
+            note(STILL_RUNNING);
             return Err(error);
         }
         sleep(POLL_INTERVAL).await;

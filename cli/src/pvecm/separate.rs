@@ -3,7 +3,6 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use quorate_daemon::client::deadline;
 use quorate_proto::gateway::v1::{SeparateNodeRequest, SeparateNodeResponse};
 use serde::Serialize;
 
@@ -12,7 +11,7 @@ use crate::{
     ask::ask,
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, dry_run_text, remark, warn_all},
 };
 
 /// Time for all steps when nothing else is asked for.
@@ -39,7 +38,7 @@ Then, on a remaining cluster member: pvecm delnode NODE")]
 pub(crate) struct Args {
     /// Run all checks and print the steps without changing anything
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
@@ -68,16 +67,9 @@ struct Separated {
     backup: Option<PathBuf>,
 }
 
-impl Args {
-    /// Whether it may change something.
-    pub(super) const fn may_change(&self) -> bool {
-        !self.dry_run
-    }
-}
-
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let plan = call(client, args.force, true).await?;
-    plan.warnings.iter().for_each(|warning| remark("warning", warning));
+    warn_all(&plan.warnings);
     if !args.dry_run && !args.yes {
         plan.steps.iter().for_each(|step| remark("would", step));
         let typed = ask(&format!(
@@ -113,15 +105,14 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 }
 
 async fn call(client: &Client, force: bool, validate_only: bool) -> Result<SeparateNodeResponse, Error> {
-    let request = deadline(SeparateNodeRequest { force, validate_only }, client.timeout_or(TIMEOUT));
+    let request = client.slow_request(SeparateNodeRequest { force, validate_only }, TIMEOUT);
     Ok(client.cluster().separate_node(request).await?.into_inner())
 }
 
 fn text(separated: &Separated) -> String {
     let Separated { node, cluster, steps, backup, .. } = separated;
     if separated.dry_run {
-        let steps: String = steps.iter().map(|step| format!("  - {step}\n")).collect();
-        return format!("node '{node}' can be separated; nothing was changed. Steps:\n{steps}");
+        return dry_run_text(&format!("node '{node}' can be separated"), steps);
     }
     let copy = backup.as_ref().map_or_else(String::new, |file| {
         format!("config store backup: {} (without private files)\n", file.display())

@@ -10,10 +10,10 @@ use quorate_proto::cluster::v1::{
 use serde_json::json;
 
 use crate::{
-    ask::ask,
+    ask::confirm,
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, vmid_list, warn_all},
     procedure,
 };
 
@@ -38,17 +38,10 @@ pub(crate) struct Args {
     force: bool,
     /// Run the checks and show the order, without changing anything
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// End an unfinished shutdown, and start its guests again
     #[arg(long, conflicts_with_all = ["force", "dry_run"])]
     cancel: bool,
-}
-
-impl Args {
-    /// Whether the command may change something.
-    pub(super) const fn may_change(&self) -> bool {
-        !self.dry_run
-    }
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
@@ -57,25 +50,19 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         let response =
             power.cancel_cluster_shutdown(deadline(CancelClusterShutdownRequest {}, timeout)).await;
         let nodes = response?.into_inner().nodes;
-        out.answer(&json!({ "nodes": nodes }), || match nodes.is_empty() {
+        return out.answer(&json!({ "nodes": nodes }), || match nodes.is_empty() {
             true => "no online node is shutting down\n".to_owned(),
             false => format!("cancelled the shutdown of {}; their guests start again\n", nodes.join(", ")),
-        })?;
-        return Ok(());
+        });
     }
     let request = |dry_run| deadline(ShutDownClusterRequest { force: args.force, dry_run }, timeout);
     let mut plan = power.shut_down_cluster(request(args.dry_run || !args.yes)).await?.into_inner();
-    plan.warnings.iter().for_each(|warning| remark("warning", warning));
+    warn_all(&plan.warnings);
     if args.dry_run {
-        out.answer(&json!({ "vmids": plan.vmids, "nodes": plan.nodes }), || describe(&plan))?;
-        return Ok(());
+        return out.answer(&json!({ "vmids": plan.vmids, "nodes": plan.nodes }), || describe(&plan));
     }
     if !args.yes {
-        let question = format!("{}Shut the cluster down? (yes/no): ", describe(&plan));
-        let line = tokio::task::spawn_blocking(move || ask(&question)).await;
-        if !matches!(line.map_err(|error| Error::Start(error.into()))??.trim(), "y" | "yes") {
-            return Err(Error::NotConfirmed);
-        }
+        confirm(format!("{}Shut the cluster down? (yes/no): ", describe(&plan))).await?;
         plan = power.shut_down_cluster(request(false)).await?.into_inner();
     }
     let ClusterShutdownResult { nodes } =
@@ -86,7 +73,6 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 }
 
 fn describe(plan: &ShutDownClusterResponse) -> String {
-    let guests: Vec<_> = plan.vmids.iter().map(u32::to_string).collect();
-    let guests = if guests.is_empty() { "none".to_owned() } else { guests.join(", ") };
+    let guests = if plan.vmids.is_empty() { "none".to_owned() } else { vmid_list(&plan.vmids) };
     format!("guests to shut down: {guests}\nnodes to power off: {}\n", plan.nodes.join(", "))
 }

@@ -28,8 +28,8 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, remark},
-    time::ctime,
+    output::{Output, note, warn},
+    time::{ctime, rfc3339},
 };
 
 /// Show cluster information, quorum and members.
@@ -158,17 +158,17 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         && io::stdout().is_terminal()
         && let Some(worst) = status.ring.detection_worst_case_ms
     {
-        remark("note", &format!("worst-case failure detection time: {worst} ms"));
+        note(format!("worst-case failure detection time: {worst} ms"));
     }
-    status.quarantined.iter().for_each(|node| remark("warning", &notices::of_quarantine(node)));
-    overridden.iter().for_each(|notice| remark("note", notice));
-    status.removed_transmitting.iter().for_each(|node| remark("warning", &node.text()));
+    status.quarantined.iter().for_each(|node| warn(notices::of_quarantine(node)));
+    overridden.iter().for_each(note);
+    status.removed_transmitting.iter().for_each(|node| warn(node.text()));
     if let Some(error) = last_error::read(&client.root().socket("gatewayd")) {
-        remark("warning", &format!("other nodes and the web UI cannot reach this node: {error}"));
+        warn(format!("other nodes and the web UI cannot reach this node: {error}"));
     }
     if let Some(device) = status.qdevice.as_ref().filter(|it| !status.quorum.quorate && !it.error.is_empty())
     {
-        remark("warning", &format!("no vote from the QDevice: {}", device.error));
+        warn(format!("no vote from the QDevice: {}", device.error));
     }
     store_notes(client, status.quorum.quorate).await;
     Exit::NotQuorate.unless(status.quorum.quorate)
@@ -180,11 +180,11 @@ async fn store_notes(client: &Client, is_quorate: bool) {
     if let Ok(answer) = client.config().get_status(request).await {
         let status = answer.into_inner();
         if is_quorate && status.state() == StoreState::ReadOnly {
-            remark("warning", &status.reason);
+            warn(&status.reason);
         }
-        status.configuration_notes.iter().for_each(|note| remark("note", note));
+        status.configuration_notes.iter().for_each(note);
         if !status.capacity_note.is_empty() {
-            remark("warning", &format!("{}; delete files, or edit limits.cfg", status.capacity_note));
+            warn(format!("{}; delete files, or edit limits.cfg", status.capacity_note));
         }
     }
 }
@@ -222,7 +222,7 @@ impl Status {
                 node_id: votes.node_id,
                 ring_id: RingIdBlock { rep: ring_id.rep, seq: ring_id.seq },
                 quorate: votes.quorate,
-                since: view::rfc3339(votes.since.as_ref()),
+                since: rfc3339(votes.since.as_ref()),
                 reason: votes.reason,
             },
             votequorum: VotequorumBlock {
@@ -234,8 +234,8 @@ impl Status {
                 flags: votes.flags,
                 expected_override: votes.expected_override.as_ref().map(|it| OverrideBlock {
                     expected_votes: it.expected_votes,
-                    since: view::rfc3339(it.since.as_ref()),
-                    expires: view::rfc3339(it.expires.as_ref()),
+                    since: rfc3339(it.since.as_ref()),
+                    expires: rfc3339(it.expires.as_ref()),
                 }),
             },
             members,

@@ -10,15 +10,15 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, remark},
-    time::{local, parse_duration, timestamp},
+    output::{Output, note, tabulate},
+    time::{local, parse_duration, rfc3339, timestamp},
 };
 
 /// Create, list and revoke join tokens.
 ///
 /// A token is valid for one join until it expires. It contains the member addresses and the fingerprint of the cluster's
 /// certificate. The cluster stores only its hash.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm token create
@@ -26,20 +26,7 @@ Examples:
   TOKEN=$(pvecm token create)             standard output contains only the token
   pvecm token list
   pvecm token revoke ID")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-impl Args {
-    /// Whether it may change something.
-    pub(super) const fn may_change(&self) -> bool {
-        matches!(self.action, Action::Create { .. } | Action::Revoke { .. })
-    }
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     /// Create a token and print it; it cannot be shown again
     #[command(after_long_help = "\
 Examples:
@@ -74,6 +61,13 @@ Examples:
     },
 }
 
+impl Action {
+    /// Whether it may change something.
+    pub(super) const fn may_change(&self) -> bool {
+        matches!(self, Self::Create { .. } | Self::Revoke { .. })
+    }
+}
+
 /// A new token, as `-o json` prints it. Times are RFC 3339 in UTC.
 #[derive(Debug, Serialize)]
 struct Issued {
@@ -94,13 +88,13 @@ struct Listed {
 
 impl From<Token> for Listed {
     fn from(token: Token) -> Self {
-        let expires = timestamp(token.expires.as_ref()).map(|time| time.to_string());
+        let expires = rfc3339(token.expires.as_ref());
         Self { token_id: token.token_id, expires, node: token.node_name, issued_by: token.issued_by }
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    match args.action {
+pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    match action {
         Action::Create { lifetime, node } => create(lifetime, node, client, out).await,
         Action::List => list(client, out).await,
         Action::Revoke { id } => revoke(id, client, out).await,
@@ -123,10 +117,7 @@ async fn create(
     if !out.is_json()
         && let Some(expires) = expires
     {
-        remark(
-            "note",
-            &format!("single-use token, valid until {}; token ID {}", local(expires), answer.token_id),
-        );
+        note(format!("single-use token, valid until {}; token ID {}", local(expires), answer.token_id));
     }
     let issued = Issued {
         token: answer.token,
@@ -139,14 +130,14 @@ async fn create(
 async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(ListTokensRequest {});
     let tokens = client.cluster().list_tokens(request).await?.into_inner().tokens;
-    let mut rows = vec![["ID", "EXPIRES", "NODE", "ISSUED BY"].map(str::to_owned).to_vec()];
+    let mut rows = Vec::new();
     for token in &tokens {
         let expires = timestamp(token.expires.as_ref()).map_or_else(|| "-".to_owned(), local);
         let node = if token.node_name.is_empty() { "any" } else { &token.node_name };
         rows.push(vec![token.token_id.clone(), expires, node.to_owned(), token.issued_by.clone()]);
     }
     let tokens: Vec<Listed> = tokens.into_iter().map(Listed::from).collect();
-    out.answer(&tokens, || columns(&rows))
+    out.answer(&tokens, || tabulate(&["ID", "EXPIRES", "NODE", "ISSUED BY"], rows))
 }
 
 async fn revoke(id: String, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {

@@ -1,6 +1,5 @@
 //! `pvecm updatecerts`: renews this node's certificate and publishes its SSH keys. Source: pvecm(1).
 
-use clap::ArgAction;
 use quorate_proto::{
     cluster::v1::{
         UpdateSshKeysRequest, ssh_key_service_client::SshKeyServiceClient,
@@ -10,12 +9,12 @@ use quorate_proto::{
 };
 use serde::Serialize;
 
-use super::view;
 use crate::{
+    args::BooleanArg as _,
     client::Client,
     error::Error,
-    output::{Output, remark},
-    time::{local, timestamp},
+    output::{Output, note, warn},
+    time::{local, rfc3339, timestamp},
 };
 
 /// Update this node's certificate and SSH keys in the config store.
@@ -34,18 +33,7 @@ Examples:
   pvecm updatecerts --link-ssh            make SSH on this node use the shared files")]
 pub(crate) struct Args {
     /// Reissue even a valid certificate, and replace a deleted CA
-    #[arg(
-        long,
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        require_equals = true,
-        default_value = "false",
-        default_missing_value = "true",
-        hide_default_value = true,
-        hide_possible_values = true,
-        value_parser = clap::builder::BoolishValueParser::new(),
-        value_name = "0|1"
-    )]
+    #[arg(long, boolean_off_by_default())]
     force: bool,
     /// Print only warnings, and do not fail without quorum
     #[arg(long)]
@@ -74,28 +62,23 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let answer = match client.cluster().update_certificates(request).await {
         Ok(answer) => answer.into_inner(),
         Err(status) if args.silent => {
-            remark("warning", &format!("certificates are not up to date: {}", status.message()));
+            warn(format!("certificates are not up to date: {}", status.message()));
             return Ok(());
         }
         Err(status) => return Err(status.into()),
     };
     if answer.authority_created {
-        remark(
-            "warning",
-            "the cluster has a new CA: give pve-root-ca.pem to your clients, and issue new join tokens",
-        );
+        warn("the cluster has a new CA: give pve-root-ca.pem to your clients, and issue new join tokens");
     }
     for node in &answer.pending_nodes {
-        remark("warning", &format!("node '{node}' switches to the new CA once it is online and in sync"));
+        warn(format!("node '{node}' switches to the new CA once it is online and in sync"));
     }
     match update_ssh_keys(args, client).await {
-        Err(error) if args.silent => {
-            remark("warning", &format!("SSH keys are not up to date: {}", client.explain(error)))
-        }
+        Err(error) if args.silent => warn(format!("SSH keys are not up to date: {}", client.explain(error))),
         result => result?,
     }
     let updated = Updated {
-        expires: view::rfc3339(answer.expires.as_ref()),
+        expires: rfc3339(answer.expires.as_ref()),
         renewed: answer.renewed,
         authority_created: answer.authority_created,
     };
@@ -118,6 +101,6 @@ async fn update_ssh_keys(args: &Args, client: &Client) -> Result<(), Error> {
     };
     let request = client.request(UpdateSshKeysRequest { local_files: local_files.into() });
     let response = SshKeyServiceClient::new(client.channel()).update_ssh_keys(request).await;
-    response?.into_inner().notes.iter().for_each(|note| remark("note", note));
+    response?.into_inner().notes.iter().for_each(note);
     Ok(())
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, printable, remark},
+    output::{Output, note, printable, tabulate, warn},
     password,
 };
 
@@ -17,20 +17,14 @@ use crate::{
 ///
 /// Users belong to the 'pve' realm and are stored in user.cfg, with password hashes in priv/shadow.cfg. With a root shell on a
 /// node, you can log in without a user account: see 'pvecm web'.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm user add alice --role administrator
   pvecm user add bob                      read-only access
   pvecm user passwd alice
   pvecm user logout                       end the sessions of all users")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     /// List the users
     #[command(visible_alias = "ls")]
     List,
@@ -70,7 +64,7 @@ enum Action {
 
 /// What a user may do.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-enum RoleArg {
+pub(crate) enum RoleArg {
     /// Read-only access to everything except secrets
     #[default]
     Auditor,
@@ -114,7 +108,7 @@ impl From<User> for Listed {
 impl Listed {
     fn warn_of_restriction(&self) {
         if !self.restriction.is_empty() {
-            remark("warning", &printable(&format!("{} cannot log in: {}", self.name, self.restriction)));
+            warn(printable(&format!("{} cannot log in: {}", self.name, self.restriction)));
         }
     }
 }
@@ -125,21 +119,19 @@ pub(super) async fn warn_of_restrictions(client: &Client) {
         Ok(answer) => {
             answer.into_inner().users.into_iter().for_each(|user| Listed::from(user).warn_of_restriction())
         }
-        Err(status) => {
-            remark("warning", &format!("cannot check the users: {}; run 'pvecm user list'", status.message()))
-        }
+        Err(status) => warn(format!("cannot check the users: {}; run 'pvecm user list'", status.message())),
     }
 }
 
-impl Args {
+impl Action {
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
-        !matches!(self.action, Action::List)
+        !matches!(self, Self::List)
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let (name, role, password) = match args.action {
+pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let (name, role, password) = match action {
         Action::List => return list(client, out).await,
         Action::Remove { name } => {
             let request = client.request(DeleteUserRequest { name });
@@ -162,9 +154,9 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         if !user.restriction.is_empty() {
             user.warn_of_restriction();
         } else if user.enabled && user.has_password && user.role != "none" {
-            remark("note", &format!("{} has the {} role and can log in on any node", user.name, user.role));
+            note(format!("{} has the {} role and can log in on any node", user.name, user.role));
         } else {
-            remark("warning", &format!("{} cannot log in; see 'pvecm user list'", user.name));
+            warn(format!("{} cannot log in; see 'pvecm user list'", user.name));
         }
         return Ok(());
     }
@@ -172,10 +164,9 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 }
 
 async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let answer = client.access().list_users(client.request(ListUsersRequest {})).await;
-    let users = answer?.into_inner().users;
+    let users = client.access().list_users(client.request(ListUsersRequest {})).await?.into_inner().users;
     let users: Vec<Listed> = users.into_iter().map(Listed::from).collect();
-    let mut rows = vec![["NAME", "ROLE", "LOGIN", "COMMENT"].map(str::to_owned).to_vec()];
+    let mut rows = Vec::new();
     for user in &users {
         let login = match (user.enabled, user.has_password) {
             (false, _) => "disabled",
@@ -185,7 +176,7 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         };
         rows.push(vec![user.name.clone(), user.role.to_owned(), login.to_owned(), user.comment.clone()]);
     }
-    out.answer(&users, || columns(&rows))?;
+    out.answer(&users, || tabulate(&["NAME", "ROLE", "LOGIN", "COMMENT"], rows))?;
     if !out.is_json() {
         users.iter().for_each(Listed::warn_of_restriction);
     }

@@ -17,7 +17,7 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    time::{milliseconds, timestamp},
+    time::{milliseconds, rfc3339},
 };
 
 /// A node that is in the present ring.
@@ -179,11 +179,6 @@ impl RingBlock {
             fast_detection: ring.fast_detection,
         }
     }
-}
-
-/// A time from a daemon for JSON.
-pub(super) fn rfc3339(time: Option<&prost_types::Timestamp>) -> Option<String> {
-    timestamp(time).map(|time| time.to_string())
 }
 
 /// Asks quorumd for the votes.

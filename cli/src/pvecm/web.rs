@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, note},
     time::{local, parse_duration, timestamp},
 };
 
@@ -50,15 +50,12 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let expires = timestamp(answer.expires.as_ref());
     if !out.is_json() {
         if let Some(expires) = expires {
-            remark("note", &format!("single-use link, valid until {}", local(expires)));
+            note(format!("single-use link, valid until {}", local(expires)));
         }
         let fingerprint = &answer.certificate_fingerprint;
-        remark(
-            "note",
-            &format!(
-                "browsers that do not trust the cluster CA show a warning; the certificate fingerprint is {fingerprint}"
-            ),
-        );
+        note(format!(
+            "browsers that do not trust the cluster CA show a warning; the certificate fingerprint is {fingerprint}"
+        ));
     }
     let link = Link {
         url: answer.url,

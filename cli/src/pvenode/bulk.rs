@@ -46,8 +46,7 @@ impl Start {
 impl Stop {
     pub(super) async fn run(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         // 0 selects the default.
-        let timeout_ms =
-            client.timeout().map_or(0, |time| time.as_millis().max(1).try_into().unwrap_or(u64::MAX));
+        let timeout_ms = client.timeout().map_or(0, crate::time::millis);
         let request = StopAllRequest { vmids: self.vms, timeout_ms, force_stop: self.force_stop };
         print(client.guests().stop_all(request).await, |line| line.message, out).await
     }

@@ -1,10 +1,6 @@
 //! `pvenode cert`: the node's certificates. Source: pvenode(1).
 
-use std::{
-    fs::File,
-    io::Read as _,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::builder::BoolishValueParser;
 use quorate_proto::cluster::v1::{self as api, certificate_service_client::CertificateServiceClient};
@@ -13,7 +9,8 @@ use serde_json::{Value, json};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, printable, remark},
+    input,
+    output::{Output, note, printable, warn},
     time::{local, timestamp},
 };
 
@@ -73,31 +70,27 @@ impl Action {
                 let upload = Some(api::CertificateUpload { certificates, key, force });
                 let stored = if target.floating {
                     let request = client.request(api::SetFloatingCertificateRequest { upload });
-                    service.set_floating_certificate(request).await.map(|it| it.into_inner().certificate)
+                    service.set_floating_certificate(request).await?.into_inner().certificate
                 } else {
                     let request = client.request(api::SetCustomCertificateRequest { upload });
-                    service.set_custom_certificate(request).await.map(|it| it.into_inner().certificate)
+                    service.set_custom_certificate(request).await?.into_inner().certificate
                 };
-                let stored = stored?.unwrap_or_default();
+                let stored = stored.unwrap_or_default();
                 if stored.names.is_empty() {
-                    remark(
-                        "warning",
-                        "the certificate has no subject alternative name, which browsers require",
-                    );
+                    warn("the certificate has no subject alternative name, which browsers require");
                 }
                 out.answer(&document(&stored), || text(&stored))
             }
             Self::Delete { target, .. } => {
                 let existed = if target.floating {
                     let request = client.request(api::DeleteFloatingCertificateRequest {});
-                    service.delete_floating_certificate(request).await.map(|it| it.into_inner().existed)
+                    service.delete_floating_certificate(request).await?.into_inner().existed
                 } else {
                     let request = client.request(api::DeleteCustomCertificateRequest {});
-                    service.delete_custom_certificate(request).await.map(|it| it.into_inner().existed)
+                    service.delete_custom_certificate(request).await?.into_inner().existed
                 };
-                let existed = existed?;
                 if !existed {
-                    remark("note", "there was no custom certificate");
+                    note("there was no custom certificate");
                 }
                 out.answer(&json!({ "existed": existed }), String::new)
             }
@@ -106,12 +99,11 @@ impl Action {
 }
 
 fn read(path: &Path) -> Result<String, Error> {
-    let mut content = Vec::new();
-    match File::open(path).and_then(|file| file.take(READ_MAX).read_to_end(&mut content)) {
-        Ok(0) => Err(Error::invalid(format!("{} is empty: expected PEM", path.display()))),
-        Ok(_) => Ok(String::from_utf8_lossy(&content).into_owned()),
-        Err(source) => Err(Error::ReadInput { path: path.into(), source }),
+    let content = input::read_file(path, READ_MAX)?;
+    if content.is_empty() {
+        return Err(Error::invalid(format!("{} is empty: expected PEM", path.display())));
     }
+    Ok(String::from_utf8_lossy(&content).into_owned())
 }
 
 /// The keys of Proxmox VE.

@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, printable, remark},
+    output::{Output, printable, warn_all},
 };
 
 #[derive(Debug, clap::Subcommand)]
@@ -104,14 +104,14 @@ impl Action {
             Self::Get { property } => property,
             Self::Set(set) => {
                 service.set_node_options(client.request(set.request()?)).await?;
-                return out.answer(&json!({}), String::new);
+                return out.done();
             }
         };
         if let Some(key) = property.as_ref().filter(|key| !NODE.knows(key)) {
             return Err(Error::invalid(format!("--property: unknown option '{}'", printable(key))));
         }
         let response = service.get_node_options(client.request(GetNodeOptionsRequest {})).await?.into_inner();
-        response.warnings.iter().for_each(|warning| remark("warning", warning));
+        warn_all(&response.warnings);
         let mut options: BTreeMap<_, _> = response.options.into_iter().collect();
         options.retain(|key, _| property.as_ref().is_none_or(|only| only == key));
         let mut document = json!(options);

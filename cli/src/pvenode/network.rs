@@ -9,7 +9,6 @@ use quorate_proto::cluster::v1::{
     GetHostNetworkRequest, GetHostNetworkResponse, NetworkEdit, RevertNetworkRequest,
     network_edit::Action as EditAction, network_service_client::NetworkServiceClient,
 };
-use serde_json::json;
 
 use self::edit::{Scope, Settings};
 use super::config::changes;
@@ -102,14 +101,14 @@ impl Action {
             }
             Self::Revert => {
                 service(client).revert_network(client.request(RevertNetworkRequest {})).await?;
-                return out.answer(&json!({}), String::new);
+                return out.done();
             }
             Self::Apply { options, digest } => {
                 return options.apply(client, Vec::new(), digest.unwrap_or_default(), out).await;
             }
             Self::Confirm => {
                 trial::confirm(client, &get(client).await?.trial.unwrap_or_default()).await?;
-                return out.answer(&json!({}), String::new);
+                return out.done();
             }
             Self::Create { name, kind, settings, scope } => {
                 (EditAction::Create, name, kind, settings.with(Vec::new())?, scope)
@@ -134,8 +133,4 @@ fn service(client: &Client) -> NetworkServiceClient<DaemonChannel> {
 
 async fn get(client: &Client) -> Result<GetHostNetworkResponse, Error> {
     Ok(service(client).get_host_network(client.request(GetHostNetworkRequest {})).await?.into_inner())
-}
-
-fn invalid(message: impl Into<String>) -> Error {
-    Error::invalid(message)
 }

@@ -10,7 +10,7 @@ use tonic::Code;
 use crate::{
     client::Client,
     error::Error,
-    output::{self, Output, columns, printable},
+    output::{Output, printable, tabulate, warn},
     task::{tasks, watch},
     time::{local, timestamp},
 };
@@ -99,7 +99,7 @@ enum Ending {
 impl Action {
     pub(super) async fn run(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self {
-            Self::List(list) => list.run(client, out).await?,
+            Self::List(list) => list.run(client, out).await,
             Self::Status { upid } => {
                 let response = tasks(client).get_task(client.request(api::GetTaskRequest { upid })).await;
                 let task = response?.into_inner().task.unwrap_or_default();
@@ -112,24 +112,23 @@ impl Action {
                         )
                     };
                     document.as_object().into_iter().flatten().map(line).collect()
-                })?;
+                })
             }
-            Self::Log { upid, start, follow: true } => follow(client, upid, start, out).await?,
+            Self::Log { upid, start, follow: true } => follow(client, upid, start, out).await,
             Self::Log { upid, start, follow: false } => {
                 let request = client.request(api::ReadTaskLogRequest { upid, start, limit: 0 });
                 let lines = tasks(client).read_task_log(request).await?.into_inner().lines;
                 let document: Vec<Value> = lines.iter().map(log_line).collect();
                 out.answer(&document, || {
                     lines.iter().map(|line| format!("{}\n", printable(&line.text))).collect()
-                })?;
+                })
             }
             Self::Stop { upid } => {
                 let request = client.request(api::StopTaskRequest { upid: upid.clone() });
                 tasks(client).stop_task(request).await?;
-                out.answer(&json!({ "upid": upid }), String::new)?;
+                out.answer(&json!({ "upid": upid }), String::new)
             }
         }
-        Ok(())
     }
 }
 
@@ -220,7 +219,7 @@ impl List {
             }
         }
         for (node, cause) in missing {
-            output::remark("warning", &format!("the tasks of node '{node}' are missing: {cause}"));
+            warn(format!("the tasks of node '{node}' are missing: {cause}"));
         }
         let all: Vec<api::Task> = all.into_iter().take(wanted as usize).skip(self.start as usize).collect();
         out.answer(&all.iter().map(listed).collect::<Vec<_>>(), || {
@@ -232,10 +231,8 @@ impl List {
                     [task.upid.as_str(), &task.r#type, &task.id, &task.user, &start, &end, result(task)];
                 cells.map(|cell| printable(cell).into_owned()).to_vec()
             };
-            let header = ["UPID", "TYPE", "ID", "USER", "START", "END", "STATUS"].map(str::to_owned).to_vec();
-            columns(&std::iter::once(header).chain(all.iter().map(row)).collect::<Vec<_>>())
-        })?;
-        Ok(())
+            tabulate(&["UPID", "TYPE", "ID", "USER", "START", "END", "STATUS"], all.iter().map(row))
+        })
     }
 }
 

@@ -27,8 +27,6 @@ use crate::{client, exit::Exit, global::Global, output, usage};
     name = "pvesh",
     version,
     disable_help_subcommand = true,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = "\
 Examples:
@@ -89,7 +87,7 @@ const VERBS: [(&str, Method); 4] =
     [("get", Method::GET), ("create", Method::POST), ("set", Method::PUT), ("delete", Method::DELETE)];
 
 /// Runs `pvesh` with these arguments, the program's name first.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+pub(crate) fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let (own, parameters) = match arguments::split(arguments) {
         Ok(split) => split,
         Err(error) => return fail(&error),

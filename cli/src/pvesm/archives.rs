@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 
 use crate::{
     archive::absolute,
+    args::BooleanArg as _,
     client::Client,
     error::Error,
-    output::{Output, columns},
+    output::{Output, tabulate},
 };
 
 /// Delete the backups on a storage that a retention policy does not keep.
@@ -27,8 +28,7 @@ pub(super) struct PruneArgs {
     #[arg(long)]
     dry_run: bool,
     /// Keep all backups
-    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
-    #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, boolean())]
     keep_all: Option<bool>,
     /// Keep the N newest backups
     #[arg(long, value_name = "N")]
@@ -88,19 +88,14 @@ pub(super) async fn prune(args: PruneArgs, client: &Client, out: &mut Output<'_>
         r#type: kind.unwrap_or_default().into(),
     });
     // No deadline: each archive is opened, and guestd gives up on a storage that hangs.
+    let mut service = service(client);
     let archives = match args.dry_run {
-        true => service(client)
-            .plan_prune(api::PlanPruneRequest { options })
-            .await
-            .map(|it| it.into_inner().archives),
-        false => service(client)
-            .prune_archives(api::PruneArchivesRequest { options })
-            .await
-            .map(|it| it.into_inner().archives),
+        true => service.plan_prune(api::PlanPruneRequest { options }).await?.into_inner().archives,
+        false => service.prune_archives(api::PruneArchivesRequest { options }).await?.into_inner().archives,
     };
-    let mut rows = vec![["Backup", "Backup-ID", "Prune-Mark"].map(str::to_owned).to_vec()];
+    let mut rows = Vec::new();
     let mut document: Vec<Value> = Vec::new();
-    for one in archives? {
+    for one in archives {
         let kind = if one.r#type() == GuestType::Container { "lxc" } else { "qemu" };
         let mark = match one.mark() {
             PruneMark::Keep => "keep",
@@ -111,7 +106,7 @@ pub(super) async fn prune(args: PruneArgs, client: &Client, out: &mut Output<'_>
         document.push(json!({ "volume_id": one.volume_id, "type": kind, "vmid": one.vmid, "mark": mark }));
         rows.push(vec![one.volume_id, format!("{kind}/{}", one.vmid), mark.to_owned()]);
     }
-    out.answer(&document, || columns(&rows))
+    out.answer(&document, || tabulate(&["Backup", "Backup-ID", "Prune-Mark"], rows))
 }
 
 pub(super) async fn extract_config(

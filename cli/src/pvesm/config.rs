@@ -14,15 +14,11 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, printable, remark},
+    output::{Output, printable, warn_all},
 };
 
 const PASSWORD: &str = "password";
 const KEYRING: &str = "keyring";
-
-/// Print the definitions of all storages, without their secrets.
-#[derive(Debug, clap::Args)]
-pub(super) struct ConfigArgs {}
 
 /// Define a storage.
 ///
@@ -132,9 +128,7 @@ impl Settings {
     fn resolve(mut self) -> Result<Vec<ConfigEntry>, Error> {
         for ConfigEntry { key, value } in &mut self.0 {
             if key == KEYRING {
-                let keyring = std::fs::read_to_string(&*value);
-                *value =
-                    keyring.map_err(|source| Error::ReadInput { path: value.as_str().into(), source })?;
+                *value = std::fs::read_to_string(&*value).map_err(Error::unreadable(value.clone()))?;
             } else if key == PASSWORD && value.is_empty() {
                 *value = rpassword::prompt_password("Password: ").map_err(|error| {
                     Error::invalid(format!("--password requires a value or a terminal: {error}"))
@@ -147,10 +141,6 @@ impl Settings {
 
 fn service(client: &Client) -> StorageConfigServiceClient<DaemonChannel> {
     StorageConfigServiceClient::new(client.channel())
-}
-
-fn warn(warnings: &[String]) {
-    warnings.iter().for_each(|warning| remark("warning", warning));
 }
 
 pub(super) async fn show(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
@@ -176,19 +166,19 @@ pub(super) async fn add(args: AddArgs, client: &Client) -> Result<(), Error> {
     let storage =
         StorageDefinition { name: args.storage, r#type: args.kind, entries: args.settings.resolve()? };
     let request = client.storage_request(AddStorageRequest { storage: Some(storage) });
-    warn(&service(client).add_storage(request).await?.into_inner().warnings);
+    warn_all(&service(client).add_storage(request).await?.into_inner().warnings);
     Ok(())
 }
 
 pub(super) async fn set(args: SetArgs, client: &Client) -> Result<(), Error> {
     let SetArgs { storage: name, delete, digest, settings } = args;
     let request = client.request(UpdateStorageRequest { name, entries: settings.resolve()?, delete, digest });
-    warn(&service(client).update_storage(request).await?.into_inner().warnings);
+    warn_all(&service(client).update_storage(request).await?.into_inner().warnings);
     Ok(())
 }
 
 pub(super) async fn remove(args: RemoveArgs, client: &Client) -> Result<(), Error> {
     let request = client.request(RemoveStorageRequest { name: args.storage });
-    warn(&service(client).remove_storage(request).await?.into_inner().warnings);
+    warn_all(&service(client).remove_storage(request).await?.into_inner().warnings);
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_daemon::client::{DaemonChannel, deadline};
+use quorate_daemon::client::DaemonChannel;
 use quorate_formats::syntax::property;
 use quorate_proto::guest::v1::{
     self as api, AllocateVolumeRequest, DeleteContentRequest, GetContentRequest, ListContentRequest,
@@ -14,7 +14,7 @@ use crate::{
     client::Client,
     error::Error,
     output::{Output, printable},
-    time,
+    time::rfc3339,
 };
 
 /// The content types.
@@ -90,7 +90,7 @@ pub(super) struct Content {
 impl From<api::Content> for Content {
     fn from(one: api::Content) -> Self {
         Self {
-            modified: time::timestamp(one.modified.as_ref()).map(|time| time.to_string()),
+            modified: rfc3339(one.modified.as_ref()),
             volume_id: one.volume_id,
             content: one.content,
             format: one.format,
@@ -162,7 +162,7 @@ pub(super) async fn alloc(args: AllocArgs, client: &Client, out: &mut Output<'_>
         name,
         for_copy: false,
     };
-    let request = deadline(request, client.timeout_or(OVERWRITE_TIMEOUT));
+    let request = client.slow_request(request, OVERWRITE_TIMEOUT);
     let response = StorageServiceClient::new(client.channel()).allocate_volume(request).await;
     let volume = response?.into_inner().volume.unwrap_or_default();
     let created =
@@ -191,7 +191,7 @@ pub(crate) async fn delete(
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
     let request = DeleteContentRequest { volume_id: volume.to_owned(), force };
-    let request = deadline(request, client.timeout_or(OVERWRITE_TIMEOUT));
+    let request = client.slow_request(request, OVERWRITE_TIMEOUT);
     service(client).delete_content(request).await?;
     out.answer(&serde_json::json!({ "volume_id": volume }), || format!("Removed volume '{volume}'\n"))
 }

@@ -10,13 +10,9 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, printable},
+    output::{Output, printable, tabulate, vmid_list},
     time,
 };
-
-/// List the backup jobs of /etc/pve/jobs.cfg, with the last result for each guest.
-#[derive(Debug, clap::Args)]
-pub(super) struct JobsArgs {}
 
 /// The result, as `-o json` prints it.
 #[derive(Debug, Serialize)]
@@ -120,7 +116,7 @@ pub(super) async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Er
     out.answer(&report, || {
         let mut parts: Vec<String> = report.jobs.iter().map(describe).collect();
         if !report.not_backed_up.is_empty() {
-            parts.push(format!("Guests without a backup job: {}\n", join(&report.not_backed_up)));
+            parts.push(format!("Guests without a backup job: {}\n", vmid_list(&report.not_backed_up)));
         }
         if parts.is_empty() { "No backup jobs.\n".to_owned() } else { parts.join("\n") }
     })
@@ -137,9 +133,7 @@ fn describe(job: &Job) -> String {
         if setting("comment").is_empty() { String::new() } else { format!(" ({})", setting("comment")) };
     let mut text = format!("Job {}{comment}: {state}\n", printable(&job.id));
     if job.enabled && !job.guests.is_empty() {
-        let mut rows = vec![
-            ["VMID", "Node", "State", "Scheduled", "Last success", "Detail"].map(str::to_owned).to_vec(),
-        ];
+        let mut rows = Vec::new();
         for guest in &job.guests {
             let run = guest.current.as_ref().or(guest.last.as_ref());
             rows.push(vec![
@@ -151,14 +145,10 @@ fn describe(job: &Job) -> String {
                 run.map(|run| printable(&run.detail).into_owned()).unwrap_or_default(),
             ]);
         }
-        text += &columns(&rows);
+        text += &tabulate(&["VMID", "Node", "State", "Scheduled", "Last success", "Detail"], rows);
     }
     if !job.unknown_vmids.is_empty() {
-        text += &format!("Listed, but not in the cluster: {}\n", join(&job.unknown_vmids));
+        text += &format!("Listed, but not in the cluster: {}\n", vmid_list(&job.unknown_vmids));
     }
     text
-}
-
-fn join(vmids: &[u32]) -> String {
-    vmids.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")
 }

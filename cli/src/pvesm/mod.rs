@@ -34,8 +34,6 @@ pub(crate) const RESPONSE_MAX: usize = 64 << 20;
     name = "pvesm",
     version,
     disable_help_subcommand = true,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = "\
 Examples:
@@ -57,7 +55,8 @@ pub(crate) struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     Status(status::StatusArgs),
-    Config(config::ConfigArgs),
+    /// Print the definitions of all storages, without their secrets.
+    Config,
     Add(config::AddArgs),
     Set(config::SetArgs),
     Remove(config::RemoveArgs),
@@ -67,7 +66,8 @@ enum Command {
     Path(content::PathArgs),
     Upload(transfer::UploadArgs),
     Download(transfer::DownloadArgs),
-    Jobs(jobs::JobsArgs),
+    /// List the backup jobs of /etc/pve/jobs.cfg, with the last result for each guest.
+    Jobs,
     PruneBackups(archives::PruneArgs),
     Extractconfig(archives::ExtractConfigArgs),
 }
@@ -81,10 +81,10 @@ impl Program for Cli {
         !matches!(
             self.command,
             Command::Status(_)
-                | Command::Config(_)
+                | Command::Config
                 | Command::List(_)
                 | Command::Path(_)
-                | Command::Jobs(_)
+                | Command::Jobs
                 | Command::Extractconfig(_)
         )
     }
@@ -92,7 +92,7 @@ impl Program for Cli {
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
             Command::Status(args) => status::status(&args, client, out).await,
-            Command::Config(_) => config::show(client, out).await,
+            Command::Config => config::show(client, out).await,
             Command::Add(args) => config::add(args, client).await,
             Command::Set(args) => config::set(args, client).await,
             Command::Remove(args) => config::remove(args, client).await,
@@ -102,11 +102,10 @@ impl Program for Cli {
             Command::Path(args) => content::path(args, client, out).await,
             Command::Upload(args) => transfer::upload(args, client, out).await,
             Command::Download(args) => transfer::download(args, client, out).await,
-            Command::Jobs(_) => jobs::list(client, out).await,
-            Command::PruneBackups(args) => return archives::prune(args, client, out).await,
-            Command::Extractconfig(args) => return archives::extract_config(args, client, out).await,
-        }?;
-        Ok(())
+            Command::Jobs => jobs::list(client, out).await,
+            Command::PruneBackups(args) => archives::prune(args, client, out).await,
+            Command::Extractconfig(args) => archives::extract_config(args, client, out).await,
+        }
     }
 }
 

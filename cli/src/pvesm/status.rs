@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, printable, remark},
+    output::{Output, printable, warn},
 };
 
 /// Show whether each storage is online, and its capacity.
@@ -100,13 +100,10 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
     });
     if !out.is_json() {
         for row in report.storages.iter().filter(|row| row.status == "inactive") {
-            remark(
-                "warning",
-                &format!("storage '{}' on {}: {}", row.name, row.node, printable(&row.problem)),
-            );
+            warn(format!("storage '{}' on {}: {}", row.name, row.node, printable(&row.problem)));
         }
         for Unreachable { node, problem } in &report.unreachable_nodes {
-            remark("warning", &format!("node {node} is not shown: {problem}"));
+            warn(format!("node {node} is not shown: {problem}"));
         }
     }
     out.answer(&report, || table(&report.storages, args.all))

@@ -25,7 +25,11 @@ use super::{
     content::{Content, service},
     progress::Progress,
 };
-use crate::{client::Client, error::Error, output::Output};
+use crate::{
+    client::Client,
+    error::Error,
+    output::{Output, note},
+};
 
 /// The size of one message, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -101,10 +105,9 @@ struct Stored<'a> {
 impl Destination {
     /// `source_name` is the last component of the source's path.
     fn into_file(self, storage: String, source_name: &str) -> Result<NewFile, Error> {
-        let missing = |problem: &str| Error::invalid(problem);
         let filename = self.filename.unwrap_or_else(|| source_name.to_owned());
         if filename.is_empty() {
-            return Err(missing("filename: the source has no name, so --filename is required"));
+            return Err(Error::invalid("filename: the source has no name, so --filename is required"));
         }
         let mut by_extension = [FileType::Iso, FileType::Template, FileType::Import].into_iter();
         let guessed = by_extension.find(|kind| FileId::of_file("any", *kind, &filename).is_some());
@@ -112,7 +115,7 @@ impl Destination {
         Ok(NewFile {
             storage,
             content: content.ok_or_else(|| {
-                missing("content: the extension does not tell the type, so --content is required")
+                Error::invalid("content: the extension does not tell the type, so --content is required")
             })?,
             filename,
             overwrite: self.overwrite,
@@ -234,7 +237,7 @@ pub(crate) async fn download_image(
         let Some(content) = download.content else {
             // Only a build reports before it has data.
             if download.done_bytes == 0 && !out.is_json() && io::stdout().is_terminal() {
-                crate::output::remark("note", "the node builds this template, which takes a few minutes");
+                note("the node builds this template, which takes a few minutes");
                 continue;
             }
             progress.update(download.done_bytes, download.total_bytes, out)?;

@@ -1,15 +1,15 @@
 //! `pvesr create-local-job`, `update`, `enable`, `disable` and `delete`.
 
-use clap::builder::BoolishValueParser;
 use quorate_formats::replication::JobId;
 use quorate_proto::guest::v1::{ConfigEntry, DeleteReplicationJobRequest, SetReplicationJobRequest};
 use serde_json::json;
 
 use super::service;
 use crate::{
+    args::BooleanArg as _,
     client::Client,
     error::Error,
-    output::{Output, printable, remark},
+    output::{Output, note, printable, warn, warn_all},
 };
 
 #[derive(Debug, clap::Args)]
@@ -24,15 +24,13 @@ struct Settings {
     #[arg(long, value_name = "MB/s")]
     rate: Option<String>,
     /// Accept that a synchronous job copies UEFI variables and TPM state after each change, so a failover can lose the latest
-    #[arg(long, value_name = "BOOLEAN", num_args = 0..=1, require_equals = true, default_missing_value = "1",
-        value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, boolean(), value_name = "BOOLEAN")]
     async_efi_tpm: Option<bool>,
     /// Description
     #[arg(long)]
     comment: Option<String>,
     /// Do not run the job
-    #[arg(long, value_name = "BOOLEAN", num_args = 0..=1, require_equals = true, default_missing_value = "1",
-        value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, boolean(), value_name = "BOOLEAN")]
     disable: Option<bool>,
 }
 
@@ -144,12 +142,9 @@ pub(super) async fn set(
 ) -> Result<(), Error> {
     let vmid = request.vmid;
     let response = service(client).set_replication_job(client.storage_request(request)).await?.into_inner();
-    response.warnings.iter().for_each(|warning| remark("warning", warning));
+    warn_all(&response.warnings);
     if response.restart_needed {
-        remark(
-            "warning",
-            &format!("VM {vmid} is replicated only from its next start; run 'qm reboot {vmid}'"),
-        );
+        warn(format!("VM {vmid} is replicated only from its next start; run 'qm reboot {vmid}'"));
     }
     let document =
         json!({"id": response.id, "warnings": response.warnings, "restart_needed": response.restart_needed});
@@ -161,7 +156,7 @@ pub(super) async fn delete(args: &DeleteArgs, client: &Client, out: &mut Output<
     let request = DeleteReplicationJobRequest { vmid: id.vmid.get(), number: id.number, keep, force };
     let pending = service(client).delete_replication_job(client.request(request)).await?.into_inner().pending;
     if pending && !out.is_json() {
-        remark("note", &format!("job {id} stays listed until the guest's node has cleaned up"));
+        note(format!("job {id} stays listed until the guest's node has cleaned up"));
     }
     out.answer(&json!({"pending": pending}), String::new)
 }

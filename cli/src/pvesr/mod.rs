@@ -20,8 +20,6 @@ use crate::{client::Client, error::Error, global::Global, output::Output, progra
     name = "pvesr",
     version,
     disable_help_subcommand = true,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = "\
 Examples:
@@ -95,8 +93,7 @@ impl Program for Cli {
             Command::Log(job) => replica::log(job.id, client, out).await,
             Command::Verify(job) => replica::verify(job.id, client, out).await,
             Command::Promote(args) => replica::promote(args, client, out).await,
-        }?;
-        Ok(())
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use super::service;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, warn_all},
     time,
 };
 
@@ -58,7 +58,7 @@ pub(super) async fn run(args: &RunArgs, client: &Client, out: &mut Output<'_>) -
         RunReplicationJobRequest { vmid: args.id.vmid.get(), number: args.id.number, wait: args.wait };
     let request = if args.wait { unbounded(client, message) } else { client.request(message) };
     service(client).run_replication_job(request).await?;
-    out.answer(&json!({}), String::new)
+    out.done()
 }
 
 pub(super) async fn log(id: JobId, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
@@ -100,7 +100,7 @@ pub(super) async fn promote(args: PromoteArgs, client: &Client, out: &mut Output
     let request =
         PromoteReplicaRequest { vmid: id.vmid.get(), number: id.number, accept_data_loss, node_is_off };
     let response = service(client).promote_replica(client.storage_request(request)).await?.into_inner();
-    response.warnings.iter().for_each(|warning| remark("warning", warning));
+    warn_all(&response.warnings);
     let data_time = time::timestamp(response.data_time.as_ref());
     let document = json!({
         "node": response.node, "data_time": data_time.map(|time| time.to_string()), "warnings": response.warnings,

@@ -16,7 +16,7 @@ use crate::{
     client::Client,
     error::Error,
     number,
-    output::{Output, columns, printable, remark},
+    output::{Output, note, printable, tabulate, warn},
     time,
 };
 
@@ -40,7 +40,7 @@ pub(super) async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Er
     let jobs = jobs(client, 0, false).await?.jobs;
     out.answer(&jobs.iter().map(document).collect::<Vec<_>>(), || list_table(&jobs))?;
     for job in jobs.iter().filter(|job| !job.problem.is_empty() && !out.is_json()) {
-        remark("warning", &format!("job {} cannot run: {}", job.id, job.problem));
+        warn(format!("job {} cannot run: {}", job.id, job.problem));
     }
     Ok(())
 }
@@ -49,7 +49,7 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
     let jobs = jobs(client, args.guest.unwrap_or(0), !args.all && args.guest.is_none()).await?.jobs;
     out.answer(&jobs.iter().map(document).collect::<Vec<_>>(), || status_table(&jobs, Timestamp::now()))?;
     for job in jobs.iter().filter(|_| !out.is_json()) {
-        notes(job).for_each(|note| remark("note", &format!("job {}: {note}", job.id)));
+        notes(job).for_each(|text| note(format!("job {}: {text}", job.id)));
     }
     Ok(())
 }
@@ -72,7 +72,7 @@ fn name(constant: &str) -> String {
 
 /// A job, as `-o json` prints it.
 fn document(job: &ReplicationJob) -> Value {
-    let time = |time: Option<prost_types::Timestamp>| time::timestamp(time.as_ref()).map(|it| it.to_string());
+    let time = |time: Option<prost_types::Timestamp>| time::rfc3339(time.as_ref());
     // The first line of a repeated key applies.
     let settings: Map<String, Value> =
         job.entries.iter().rev().map(|entry| (entry.key.clone(), entry.value.clone().into())).collect();
@@ -98,7 +98,7 @@ fn document(job: &ReplicationJob) -> Value {
 
 fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let rows = rows.map(|row| row.iter().map(|cell| printable(cell).into_owned()).collect());
-    columns(&[header.map(str::to_owned).to_vec()].into_iter().chain(rows).collect::<Vec<_>>())
+    tabulate(&header, rows)
 }
 
 fn yes_no(value: bool) -> String {

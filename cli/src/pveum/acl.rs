@@ -10,7 +10,7 @@ use super::{items, permissions, table};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, printable},
+    output::{Output, printable, tabulate},
 };
 
 #[derive(Debug, Subcommand)]
@@ -49,8 +49,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
         Command::Modify(entries) => (entries, false),
         Command::Delete(entries) => (entries, true),
         Command::List => {
-            let response = permissions(client).list_acl(client.request(api::ListAclRequest::default())).await;
-            let rows = response?.into_inner().entries.into_iter().map(|entry| {
+            let rows = permissions(client).list_acl(client.request(api::ListAclRequest::default())).await?.into_inner().entries.into_iter().map(|entry| {
                 json!({ "path": entry.path, "type": entry.r#type, "ugid": entry.subject, "roleid": entry.role, "propagate": u8::from(entry.propagate) })
             });
             return table::print(out, "path type ugid roleid propagate", rows.collect());
@@ -88,13 +87,11 @@ pub(super) async fn effective(
             one.privileges.into_iter().map(|(name, propagates)| (name, propagates.into())).collect(),
         );
     }
-    let mut rows = vec![["PATH", "PRIVILEGE", "PROPAGATE"].map(str::to_owned).to_vec()];
+    let mut rows = Vec::new();
     for (path, privileges) in &all {
-        rows.extend(
-            privileges
-                .iter()
-                .map(|(name, flag)| vec![printable(path).into_owned(), name.clone(), flag.to_string()]),
-        );
+        for (name, flag) in privileges {
+            rows.push(vec![printable(path).into_owned(), name.clone(), flag.to_string()]);
+        }
     }
-    out.answer(&all, || columns(&rows))
+    out.answer(&all, || tabulate(&["PATH", "PRIVILEGE", "PROPAGATE"], rows))
 }

@@ -38,8 +38,6 @@ const RESPONSE_MAX: usize = 64 << 20;
     name = "pveum",
     version,
     disable_help_subcommand = true,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = "\
 Examples:
@@ -80,13 +78,7 @@ enum Command {
     /// Manage the realms that authenticate users
     #[command(subcommand)]
     Realm(realm::Command),
-    #[command(flatten)]
-    Alias(Alias),
-}
-
-/// The older names of commands.
-#[derive(Debug, Subcommand)]
-enum Alias {
+    // The older names of commands.
     /// Same as 'user add'
     Useradd(user::Add),
     /// Same as 'user modify'
@@ -109,24 +101,6 @@ enum Alias {
     Aclmod(acl::Entries),
     /// Same as 'acl delete'
     Acldel(acl::Entries),
-}
-
-impl From<Alias> for Command {
-    fn from(alias: Alias) -> Self {
-        match alias {
-            Alias::Useradd(args) => Self::User(user::Command::Add(args)),
-            Alias::Usermod(args) => Self::User(user::Command::Modify(args)),
-            Alias::Userdel(args) => Self::User(user::Command::Delete(args)),
-            Alias::Groupadd(args) => Self::Group(group::Command::Add(args)),
-            Alias::Groupmod(args) => Self::Group(group::Command::Modify(args)),
-            Alias::Groupdel(args) => Self::Group(group::Command::Delete(args)),
-            Alias::Roleadd(args) => Self::Role(role::Command::Add(args)),
-            Alias::Rolemod(args) => Self::Role(role::Command::Modify(args)),
-            Alias::Roledel(args) => Self::Role(role::Command::Delete(args)),
-            Alias::Aclmod(args) => Self::Acl(acl::Command::Modify(args)),
-            Alias::Acldel(args) => Self::Acl(acl::Command::Delete(args)),
-        }
-    }
 }
 
 impl Program for Cli {
@@ -152,22 +126,25 @@ impl Program for Cli {
     }
 
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-        let mut command = self.command;
-        loop {
-            match command {
-                Command::Alias(alias) => {
-                    command = alias.into();
-                    continue;
-                }
-                Command::User(command) => user::run(command, client, out).await?,
-                Command::Passwd(args) => user::passwd(args, client).await?,
-                Command::Group(command) => group::run(command, client, out).await?,
-                Command::Role(command) => role::run(command, client, out).await?,
-                Command::Acl(command) => acl::run(command, client, out).await?,
-                Command::Pool(command) => pool::run(command, client, out).await?,
-                Command::Realm(command) => realm::run(command, client, out).await?,
-            }
-            return Ok(());
+        match self.command {
+            Command::User(command) => user::run(command, client, out).await,
+            Command::Passwd(args) => user::passwd(args, client).await,
+            Command::Group(command) => group::run(command, client, out).await,
+            Command::Role(command) => role::run(command, client, out).await,
+            Command::Acl(command) => acl::run(command, client, out).await,
+            Command::Pool(command) => pool::run(command, client, out).await,
+            Command::Realm(command) => realm::run(command, client, out).await,
+            Command::Useradd(args) => user::run(user::Command::Add(args), client, out).await,
+            Command::Usermod(args) => user::run(user::Command::Modify(args), client, out).await,
+            Command::Userdel(args) => user::run(user::Command::Delete(args), client, out).await,
+            Command::Groupadd(args) => group::run(group::Command::Add(args), client, out).await,
+            Command::Groupmod(args) => group::run(group::Command::Modify(args), client, out).await,
+            Command::Groupdel(args) => group::run(group::Command::Delete(args), client, out).await,
+            Command::Roleadd(args) => role::run(role::Command::Add(args), client, out).await,
+            Command::Rolemod(args) => role::run(role::Command::Modify(args), client, out).await,
+            Command::Roledel(args) => role::run(role::Command::Delete(args), client, out).await,
+            Command::Aclmod(args) => acl::run(acl::Command::Modify(args), client, out).await,
+            Command::Acldel(args) => acl::run(acl::Command::Delete(args), client, out).await,
         }
     }
 }

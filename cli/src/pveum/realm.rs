@@ -14,7 +14,7 @@ use super::{RESPONSE_MAX, items, table};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, warn_all},
     password,
 };
 
@@ -146,15 +146,11 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
     let timeout = client.timeout_or(TIMEOUT);
     match command {
         Command::List => {
-            let response = TicketServiceClient::new(client.channel())
-                .list_realms(client.request(api::ListRealmsRequest {}))
-                .await;
+            let request = client.request(api::ListRealmsRequest {});
+            let all =
+                TicketServiceClient::new(client.channel()).list_realms(request).await?.into_inner().realms;
             let row = |realm: api::Realm| json!({ "realm": realm.id, "type": realm.r#type, "comment": realm.comment });
-            table::print(
-                out,
-                "realm type comment",
-                response?.into_inner().realms.into_iter().map(row).collect(),
-            )
+            table::print(out, "realm type comment", all.into_iter().map(row).collect())
         }
         Command::Add { r#type, change: Change { realm: id, check_connection, options } } => {
             let request =
@@ -176,7 +172,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
         Command::Sync { realm: id, dry_run, options } => {
             let request = api::SyncRealmRequest { id, options: options.0, dry_run };
             let done = realms.sync_realm(deadline(request, timeout)).await?.into_inner();
-            done.warnings.iter().for_each(|warning| remark("warning", warning));
+            warn_all(&done.warnings);
             let summary = match (done.changes.is_empty(), dry_run) {
                 (true, _) => "nothing to change\n",
                 (false, true) => "dry run: nothing was changed\n",

@@ -57,9 +57,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
                 }
             };
             let mut code = String::new();
-            io::stdin()
-                .read_line(&mut code)
-                .map_err(|source| Error::ReadInput { path: "standard input".into(), source })?;
+            io::stdin().read_line(&mut code).map_err(Error::unreadable("standard input"))?;
             let (code, description) = (code.trim().to_owned(), description.unwrap_or_default());
             let request =
                 api::AddTotpRequest { user: user.userid, uri, code, description, ..Default::default() };

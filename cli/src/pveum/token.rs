@@ -8,7 +8,7 @@ use super::{acl, expiry, table, user, users};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, remark},
+    output::{Output, columns, note},
 };
 
 #[derive(Debug, Subcommand)]
@@ -89,7 +89,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             out.answer(&document, || columns(&lines))?;
             if token.separate_privileges && !out.is_json() {
                 let grant = format!("pveum acl modify PATH --tokens '{}' --roles ROLE", token.id);
-                remark("note", &format!("the token has no privileges until you run: {grant}"));
+                note(format!("the token has no privileges until you run: {grant}"));
             }
             Ok(())
         }

@@ -8,7 +8,7 @@ use super::{acl, expiry, items, table, tfa, token, users};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, printable, remark},
+    output::{Output, note, printable, warn},
     password,
 };
 
@@ -134,12 +134,9 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
                 api::CreateUserRequest { user: id.userid.clone(), settings: Some(profile.into()), password };
             users(client).create_user(client.with_new_deadline().request(request)).await?;
             if let Some(name) = id.userid.strip_suffix("@pam") {
-                remark(
-                    "note",
-                    &format!(
-                        "'{name}' needs an account on each node's host, both to log in and for its API tokens"
-                    ),
-                );
+                note(format!(
+                    "'{name}' needs an account on each node's host, both to log in and for its API tokens"
+                ));
             }
             Ok(())
         }
@@ -186,7 +183,7 @@ async fn list(enabled: Option<bool>, full: bool, client: &Client, out: &mut Outp
     };
     table::print(out, keys, rows.collect())?;
     for user in all.iter().filter(|user| !user.restriction.is_empty()) {
-        remark("warning", &printable(&format!("{} cannot log in: {}", user.id, user.restriction)));
+        warn(printable(&format!("{} cannot log in: {}", user.id, user.restriction)));
     }
     Ok(())
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_daemon::client::deadline;
 use quorate_formats::syntax::property::boolean;
 use quorate_proto::{
     guest::v1::{self as api, CloneMode},
@@ -144,10 +143,8 @@ pub(super) async fn template(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
-    let request = deadline(
-        api::ConvertToTemplateRequest { vmid: args.vmid, ..Default::default() },
-        client.timeout_or(VOLUMES),
-    );
+    let request =
+        client.slow_request(api::ConvertToTemplateRequest { vmid: args.vmid, ..Default::default() }, VOLUMES);
     client.guests().convert_to_template(request).await?;
     out.answer(&json!({ "vmid": args.vmid }), String::new)
 }

@@ -16,19 +16,13 @@ use crate::{
 const SSH_KEYS_MAX: u64 = 256 << 10;
 
 /// Inspect or regenerate the cloud-init data of a VM.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "\
 Examples:
   qm set 100 --ide2 local:cloudinit --ciuser admin --sshkeys ~/.ssh/id_ed25519.pub --ipconfig0 ip=dhcp
   qm cloudinit dump 100 user
   qm cloudinit pending 100")]
-pub(crate) struct CloudinitArgs {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Print a file as the next start or update would generate it, or the snippet that replaces it.
     Dump {
         /// VM ID
@@ -50,19 +44,15 @@ enum Command {
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
-enum Kind {
+pub(crate) enum Kind {
     User,
     Network,
     Meta,
     Vendor,
 }
 
-pub(super) async fn cloudinit(
-    args: &CloudinitArgs,
-    client: &Client,
-    out: &mut Output<'_>,
-) -> Result<(), Error> {
-    match args.command {
+pub(super) async fn cloudinit(command: &Command, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    match *command {
         Command::Dump { vmid, kind } => {
             let request = client.storage_request(api::DumpCloudInitRequest { vmid });
             let data = client.guests().dump_cloud_init(request).await?.into_inner();
@@ -73,8 +63,8 @@ pub(super) async fn cloudinit(
                 Kind::Vendor => data.vendor_data,
             };
             match out.is_json() {
-                true => out.answer(&json!({ "data": String::from_utf8_lossy(&file) }), String::new)?,
-                false => out.file(&file)?,
+                true => out.answer(&json!({ "data": String::from_utf8_lossy(&file) }), String::new),
+                false => out.file(&file),
             }
         }
         Command::Pending { vmid } => {
@@ -84,15 +74,14 @@ pub(super) async fn cloudinit(
                 .iter()
                 .map(|one| json!({ "key": one.key, "current": one.current, "next": one.next, "changed": one.changed }))
                 .collect();
-            out.answer(&document, || pending(&keys))?;
+            out.answer(&document, || pending(&keys))
         }
         Command::Update { vmid } => {
             let request = client.storage_request(api::UpdateCloudInitRequest { vmid });
             client.guests().update_cloud_init(request).await?;
-            out.answer(&json!({}), String::new)?;
+            out.done()
         }
     }
-    Ok(())
 }
 
 fn pending(keys: &[api::CloudInitKey]) -> String {
@@ -114,7 +103,7 @@ pub(super) fn read_inputs(entries: &mut [ConfigEntry]) -> Result<(), Error> {
             let (path, mut file) = (PathBuf::from(value.as_str()), String::new());
             let read = std::fs::File::open(&path)
                 .and_then(|opened| opened.take(SSH_KEYS_MAX + 1).read_to_string(&mut file));
-            if read.map_err(|source| Error::ReadInput { path, source })? as u64 > SSH_KEYS_MAX {
+            if read.map_err(Error::unreadable(path))? as u64 > SSH_KEYS_MAX {
                 return Err(Error::invalid(format!("--sshkeys: {value} is larger than 256 KiB")));
             }
             *value = encode_ssh_keys(&file);

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
 
-use quorate_daemon::client::deadline;
 use quorate_formats::guest::import;
 use quorate_proto::guest::v1::{self as api, GuestType};
 use serde_json::json;
@@ -11,7 +10,7 @@ use super::{entries, list::GuestSummary, shared::MACHINE};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, note, warn, warn_all},
 };
 
 /// Time for what makes or deletes disks.
@@ -84,11 +83,6 @@ pub(crate) struct DestroyArgs {
     skiplock: bool,
 }
 
-/// Prints the warnings about ignored settings to standard error.
-pub(crate) fn warn(warnings: &[String]) {
-    warnings.iter().for_each(|warning| remark("warning", warning));
-}
-
 pub(super) async fn create(args: &CreateArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let mut options = args.options.clone();
     let vmid = if args.vmid.starts_with('-') {
@@ -116,7 +110,7 @@ pub(super) async fn create(args: &CreateArgs, client: &Client, out: &mut Output<
     }
     for name in ["bwlimit", "force", "storage", "unique"] {
         if read.take(name).is_some_and(|value| value != "0") {
-            remark("warning", &format!("'qm create --{name}' is ignored: it applies only with --archive"));
+            warn(format!("'qm create --{name}' is ignored: it applies only with --archive"));
         }
     }
     let mut config = quorate_formats::guest::VmConfig::default();
@@ -141,8 +135,8 @@ pub(crate) async fn send_create(
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
     let has_vmid = message.vmid != 0;
-    let answer = client.guests().create(deadline(message, client.timeout_or(patience))).await?.into_inner();
-    warn(&answer.warnings);
+    let answer = client.guests().create(client.slow_request(message, patience)).await?.into_inner();
+    warn_all(&answer.warnings);
     let guest = GuestSummary::required(answer.status)?;
     // Only the number, for `vmid=$(qm create ...)`.
     out.answer(&guest, || if has_vmid { String::new() } else { format!("{}\n", guest.vmid) })
@@ -206,19 +200,15 @@ pub(crate) async fn change(
         volume_deletion: deletion.into(),
         ..Default::default()
     };
-    let request =
-        deadline(message, client.timeout_or(if deletes_volumes { IMPORT } else { disk_timeout(options) }));
+    let request = client.slow_request(message, if deletes_volumes { IMPORT } else { disk_timeout(options) });
     let answer = client.guests().set_config(request).await?.into_inner();
-    warn(&answer.warnings);
+    warn_all(&answer.warnings);
     if deletes_volumes {
         let volumes = answer.deleted_volumes.join(", ");
-        remark("note", &format!("deleted {}", if volumes.is_empty() { "no volume" } else { &volumes }));
+        note(format!("deleted {}", if volumes.is_empty() { "no volume" } else { &volumes }));
     }
     if !answer.pending.is_empty() {
-        remark(
-            "note",
-            &format!("pending until the next start of guest {vmid}: {}", answer.pending.join(", ")),
-        );
+        note(format!("pending until the next start of guest {vmid}: {}", answer.pending.join(", ")));
     }
     let document = json!({ "pending": answer.pending, "digest": answer.digest, "warnings": answer.warnings });
     out.answer(&document, String::new)
@@ -247,7 +237,7 @@ pub(crate) async fn destroy(
     let DestroyArgs { vmid, unreferenced: unreferenced_disks, purge, skiplock: skip_lock } = *args;
     let message =
         api::DestroyRequest { vmid, unreferenced_disks, skip_lock, r#type: kind.into(), purge, force };
-    let request = deadline(message, client.timeout_or(DISKS));
+    let request = client.slow_request(message, DISKS);
     let freed = client.guests().destroy(request).await?.into_inner().freed;
     out.answer(&json!({ "freed": freed }), || {
         freed.iter().map(|volume| format!("deleted {volume}\n")).collect()

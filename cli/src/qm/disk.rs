@@ -5,7 +5,6 @@ use std::{
     time::Duration,
 };
 
-use quorate_daemon::client::deadline;
 use quorate_formats::guest::volume::{is_storage_name, storage_of};
 use quorate_proto::guest::v1 as api;
 use serde_json::json;
@@ -17,14 +16,8 @@ use crate::{archive::follow, client::Client, error::Error, output::Output};
 const RESIZE: Duration = Duration::from_secs(24 * 3600);
 
 /// Import, move, find, grow or unlink the disks of a VM.
-#[derive(Debug, clap::Args)]
-pub(crate) struct DiskArgs {
-    #[command(subcommand)]
-    command: DiskCommand,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum DiskCommand {
+pub(crate) enum DiskCommand {
     Import(ImportArgs),
     Move(MoveArgs),
     Rescan(super::rescan::RescanArgs),
@@ -117,8 +110,8 @@ pub(super) fn absolute_source(source: &str) -> String {
     path::absolute(&file).unwrap_or(file).display().to_string()
 }
 
-pub(super) async fn disk(args: DiskArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    match args.command {
+pub(super) async fn disk(command: DiskCommand, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    match command {
         DiskCommand::Import(args) => import(args, client, out).await,
         DiskCommand::Move(args) => move_disk(args, client, out).await,
         DiskCommand::Rescan(args) => super::rescan::rescan(super::shared::MACHINE, &args, client, out).await,
@@ -189,7 +182,7 @@ pub(crate) async fn send_resize(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
-    let request = deadline(message, client.timeout_or(RESIZE));
+    let request = client.slow_request(message, RESIZE);
     let bytes = client.guests().resize_disk(request).await?.into_inner().virtual_bytes;
     out.answer(&json!({ "virtual_bytes": bytes }), String::new)
 }

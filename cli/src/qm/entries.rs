@@ -7,7 +7,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::{ConfigEntry, CreateRequest, GuestType, RestoreRequest};
 
 use super::disk::absolute_source;
-use crate::{error::Error, output::remark};
+use crate::{error::Error, output::note};
 
 /// What stood behind a machine's number.
 #[derive(Debug, Default, PartialEq)]
@@ -113,7 +113,7 @@ pub(crate) fn read(words: &[String]) -> Result<Entries, Error> {
     if !mistakes.is_empty() {
         return Err(Error::Parameters(mistakes));
     }
-    entries.set.iter().filter_map(unit_hint).for_each(|hint| remark("note", &hint));
+    entries.set.iter().filter_map(unit_hint).for_each(|hint| note(&hint));
     super::cloudinit::read_inputs(&mut entries.set)?;
     Ok(entries)
 }

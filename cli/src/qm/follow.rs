@@ -18,7 +18,7 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{self, Output},
+    output::{Output, warn_all},
 };
 
 /// How long to keep reconnecting after the stream of a migration broke.
@@ -171,9 +171,7 @@ fn report_result(ended: Ended, out: &mut Output<'_>) -> Result<(), Error> {
         ended.downtime_ms,
         ended.memory_transferred >> 20
     );
-    for problem in &ended.problems {
-        output::remark("warning", problem);
-    }
+    warn_all(&ended.problems);
     let is_clean = ended.problems.is_empty();
     let line = Line::Ended {
         moved: true,

@@ -1,7 +1,7 @@
 //! `qm guest`: commands of the QEMU guest agent.
 
 use std::{
-    io::{self, Read as _},
+    io,
     time::{Duration, Instant},
 };
 
@@ -21,18 +21,12 @@ const INPUT_MAX: u64 = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Run a command of the QEMU guest agent. The VM needs `agent: 1`, and the agent installed.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "\
 Examples:
   qm guest cmd 100 network-get-interfaces
   qm guest exec 100 -- uname -r")]
-pub(crate) struct GuestArgs {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Run a command without arguments and print its result.
     Cmd(CmdArgs),
     /// Run a program and print its exit code and output, or its PID if it outlasts --timeout (default 30s).
@@ -57,7 +51,7 @@ enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-struct ExecArgs {
+pub(crate) struct ExecArgs {
     /// VM ID
     vmid: u32,
     /// Send standard input, up to 1 MiB, to the program
@@ -80,8 +74,8 @@ pub(crate) struct CmdArgs {
     command: String,
 }
 
-pub(super) async fn guest(args: &GuestArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let result = match &args.command {
+pub(super) async fn guest(command: &Command, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let result = match command {
         Command::Cmd(args) => return cmd(args, client, out).await,
         Command::Exec(args) => exec(client, args).await?,
         Command::Passwd { vmid, username, crypted } => {
@@ -115,11 +109,8 @@ async fn exec(client: &Client, args: &ExecArgs) -> Result<Value, Error> {
     let (vmid, words) = (args.vmid, &args.words);
     let mut arguments = json!({ "path": words[0], "arg": words[1..], "capture-output": true });
     if args.pass_stdin {
-        let mut input = Vec::new();
-        let read = io::stdin().take(INPUT_MAX + 1).read_to_end(&mut input);
-        if read.map_err(|source| Error::ReadInput { path: "standard input".into(), source })? as u64
-            > INPUT_MAX
-        {
+        let input = crate::input::read(io::stdin(), "standard input", INPUT_MAX + 1)?;
+        if input.len() as u64 > INPUT_MAX {
             return Err(Error::invalid("--pass-stdin: the input is longer than 1 MiB"));
         }
         arguments["input-data"] = BASE64.encode(&input).into();

@@ -77,7 +77,7 @@ pub(super) fn word(status: &GuestStatus) -> &str {
     }
 }
 
-pub(super) async fn list(_args: &ListArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+pub(super) async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let guests = all(GuestType::VirtualMachine, client).await?;
     out.answer(&guests, || table(&guests))
 }

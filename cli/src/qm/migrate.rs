@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     exit::Exit,
     ha,
-    output::{self, Output},
+    output::{Output, note, tabulate},
 };
 
 /// Migrate a VM to another node. A running VM requires --online.
@@ -89,8 +89,7 @@ pub(crate) async fn carry_out(
         Err(status) => return Err(status.into()),
     }
     if has_options {
-        output::remark(
-            "note",
+        note(
             "HA migrates this guest with the network, type and bandwidth limit from datacenter.cfg; those options are ignored",
         );
     }
@@ -116,7 +115,7 @@ pub(super) async fn follow_own(
         let client = client.with_new_deadline();
         let cancel = client.request(CancelRequest { vmid });
         if let Err(status) = client.migrations().cancel(cancel).await {
-            output::remark("note", &format!("cannot cancel the migration: {}", status.message()));
+            note(format!("cannot cancel the migration: {}", status.message()));
         }
         followed.await
     };
@@ -128,7 +127,7 @@ pub(super) async fn follow_own(
     let left = format!(
         "the migration may still be running: see 'qm migrate-watch {vmid}' and 'qm migrate-cancel {vmid}'"
     );
-    output::remark("note", &left);
+    note(&left);
     Err(Error::Reported(Exit::Failed))
 }
 
@@ -158,13 +157,16 @@ pub(crate) async fn migrations(client: &Client, out: &mut Output<'_>) -> Result<
     let answer = client.migrations().list(request).await?.into_inner();
     let all: Vec<Migration> = answer.migrations.into_iter().map(Migration::from).collect();
     out.answer(&all, || {
-        let mut rows = vec![["VMID", "SOURCE", "TARGET", "STATE", "ONLINE"].map(str::to_owned).to_vec()];
-        rows.extend(all.iter().map(|migration| {
+        let rows = all.iter().map(|migration| {
             let online = if migration.online { "yes" } else { "no" };
             let Migration { vmid, source, target, state, .. } = migration;
             vec![vmid.to_string(), source.clone(), target.clone(), state.clone(), online.to_owned()]
-        }));
-        if all.is_empty() { String::new() } else { output::columns(&rows) }
+        });
+        if all.is_empty() {
+            String::new()
+        } else {
+            tabulate(&["VMID", "SOURCE", "TARGET", "STATE", "ONLINE"], rows)
+        }
     })
 }
 

@@ -35,8 +35,6 @@ use crate::global::Global;
 #[command(
     name = "qm",
     version,
-    arg_required_else_help = true,
-    subcommand_required = true,
     max_term_width = 100,
     after_long_help = "\
 Examples:
@@ -104,8 +102,10 @@ pub(crate) enum Command {
     Monitor(power::MonitorArgs),
     Sendkey(power::SendkeyArgs),
     Showcmd(showcmd::ShowcmdArgs),
-    Cloudinit(cloudinit::CloudinitArgs),
-    Guest(guest::GuestArgs),
+    #[command(subcommand)]
+    Cloudinit(cloudinit::Command),
+    #[command(subcommand)]
+    Guest(guest::Command),
     /// Run a command of the guest agent; the same as `qm guest cmd`.
     Agent(guest::CmdArgs),
     Terminal(terminal::TerminalArgs),
@@ -114,7 +114,8 @@ pub(crate) enum Command {
     ///
     /// A template never starts. Its disks become the read-only base images of its linked clones.
     Template(Guest),
-    Disk(disk::DiskArgs),
+    #[command(subcommand)]
+    Disk(disk::DiskCommand),
     /// Import a disk image; the same as `qm disk import`.
     Importdisk(disk::ImportArgs),
     /// Move a disk; the same as `qm disk move`.

@@ -9,7 +9,7 @@ use super::entries::Entries;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, note},
 };
 
 /// One key, as `-o json` prints it.
@@ -28,8 +28,8 @@ pub(crate) async fn show(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
-    let ((current, _), (next, _)) =
-        (values(kind, vmid, true, client).await?, values(kind, vmid, false, client).await?);
+    let (current, _) = values(kind, vmid, true, client).await?;
+    let (next, _) = values(kind, vmid, false, client).await?;
     let keys: BTreeSet<&str> = current.keys().chain(next.keys()).map(String::as_str).collect();
     let entry = |key| {
         let [value, next] = [&current, &next].map(|values| values.get(key).map(String::as_str));
@@ -53,7 +53,7 @@ pub(super) async fn revert(
             return Err(Error::invalid(format!("--revert: '{key}' is given more than once")));
         }
         match current.get(&key) {
-            value if value == next.get(&key) => remark("note", &format!("'{key}' has no pending change")),
+            value if value == next.get(&key) => note(format!("'{key}' has no pending change")),
             Some(value) => entries.set.push(api::ConfigEntry { key, value: value.clone() }),
             None => entries.delete.push(key),
         }
@@ -65,7 +65,7 @@ pub(super) async fn revert(
 }
 
 /// The values of a guest without or with its pending changes, and the digest of its configuration.
-async fn values(
+pub(super) async fn values(
     kind: GuestType,
     vmid: u32,
     current: bool,

@@ -12,7 +12,13 @@ use super::{
     list::GuestSummary,
     shared::{CONTAINER, Guest, LockableGuest, MACHINE},
 };
-use crate::{client::Client, error::Error, ha, output::Output, time::millis};
+use crate::{
+    client::Client,
+    error::Error,
+    ha,
+    output::{Output, warn_all},
+    time::millis,
+};
 
 /// Time for the start of a small VM.
 const START: Duration = Duration::from_secs(60);
@@ -110,7 +116,7 @@ pub(crate) async fn start(
     let response = client.guests().start(deadline(request, limit)).await;
     let response = ha::unless_queued(response, |it| it.queued_for_ha, vmid, "started", client).await?;
     let Some(response) = response else { return Ok(()) };
-    super::config::warn(&response.warnings);
+    warn_all(&response.warnings);
     out.answer(&GuestSummary::required(response.status)?, String::new)
 }
 
@@ -144,7 +150,7 @@ pub(crate) async fn stop(
     let (vmid, skip_lock) = (args.vmid, args.skiplock);
     let request =
         api::StopRequest { vmid, skip_lock, r#type: kind.into(), queue_for_ha: true, ..Default::default() };
-    let response = client.guests().stop(deadline(request, client.timeout_or(STOP))).await;
+    let response = client.guests().stop(client.slow_request(request, STOP)).await;
     let response = ha::unless_queued(response, |it| it.queued_for_ha, vmid, "stopped", client).await?;
     response.map_or(Ok(()), |it| out.answer(&json!({ "was_running": it.was_running }), String::new))
 }
@@ -159,7 +165,7 @@ pub(crate) async fn reboot(
     let request = api::RebootRequest { vmid, timeout_ms: millis(within), r#type: kind.into() };
     let request = deadline(request, within + start_deadline(kind, vmid, client).await);
     let warnings = client.guests().reboot(request).await?.into_inner().warnings;
-    super::config::warn(&warnings);
+    warn_all(&warnings);
     out.answer(&json!({ "warnings": warnings }), String::new)
 }
 
@@ -168,13 +174,13 @@ pub(super) async fn sendkey(args: &SendkeyArgs, client: &Client, out: &mut Outpu
     let command = Command::Qmp(json!({ "execute": "send-key", "arguments": { "keys": keys } }).to_string());
     let request = client.request(api::MonitorRequest { vmid: args.vmid, command: Some(command) });
     client.guests().monitor(request).await?;
-    out.answer(&json!({}), String::new)
+    out.done()
 }
 
 pub(super) async fn reset(args: &LockableGuest, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(api::ResetRequest { vmid: args.vmid, skip_lock: args.skiplock });
     client.guests().reset(request).await?;
-    out.answer(&json!({}), String::new)
+    out.done()
 }
 
 pub(super) async fn suspend(
@@ -184,13 +190,13 @@ pub(super) async fn suspend(
 ) -> Result<(), Error> {
     let request = client.request(api::SuspendGuestRequest { vmid: args.vmid, skip_lock: args.skiplock });
     client.guests().suspend_guest(request).await?;
-    out.answer(&json!({}), String::new)
+    out.done()
 }
 
 pub(super) async fn resume(args: &LockableGuest, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let request = client.request(api::ResumeGuestRequest { vmid: args.vmid, skip_lock: args.skiplock });
     client.guests().resume_guest(request).await?;
-    out.answer(&json!({}), String::new)
+    out.done()
 }
 
 pub(super) async fn wait(args: &Guest, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
@@ -216,7 +222,7 @@ pub(super) async fn wait(args: &Guest, client: &Client, out: &mut Output<'_>) ->
             .unwrap_or(Err(Error::Incomplete("waiting for the VM to stop")))?,
         None => off.await?,
     }
-    out.answer(&json!({}), String::new)
+    out.done()
 }
 
 pub(super) async fn monitor(args: &MonitorArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {

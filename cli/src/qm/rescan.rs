@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_daemon::client::deadline;
 use quorate_formats::syntax::property::print_size;
 use quorate_proto::guest::v1 as api;
 use serde_json::{Value, json};
@@ -41,7 +40,7 @@ pub(crate) async fn rescan(
         dry_run: args.dryrun,
         fingerprint_only: false,
     };
-    let request = deadline(message, client.timeout_or(RESCAN));
+    let request = client.slow_request(message, RESCAN);
     let found = client.guests().rescan_volumes(request).await?.into_inner();
     out.answer(&document(&found), || text(&found, args.dryrun))
 }

@@ -27,7 +27,7 @@ impl Program for Cli {
 
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
         match self.command {
-            Command::List(args) => list::list(&args, client, out).await,
+            Command::List(_) => list::list(client, out).await,
             Command::Status(args) => list::status(MACHINE, &args, client, out).await,
             Command::Create(args) => config::create(&args, client, out).await,
             Command::Config(args) => config::show(MACHINE, args, client, out).await,

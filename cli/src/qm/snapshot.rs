@@ -6,10 +6,8 @@ use std::{
 };
 
 use jiff::Timestamp;
-use quorate_daemon::client::deadline;
 use quorate_proto::guest::v1::{self as api, GuestType};
 use serde::Serialize;
-use serde_json::json;
 
 use super::list::GuestSummary;
 use crate::{client::Client, error::Error, output::Output, time::local};
@@ -73,12 +71,8 @@ struct Snapshot {
 pub(super) async fn create(args: SnapshotArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let SnapshotArgs { vmid, name, description, vmstate } = args;
     let with_memory = vmstate.as_deref() == Some("1");
-    take(
-        api::CreateSnapshotRequest { vmid, name, description, with_memory, ..Default::default() },
-        client,
-        out,
-    )
-    .await
+    let message = api::CreateSnapshotRequest { vmid, name, description, with_memory, ..Default::default() };
+    take(message, client, out).await
 }
 
 /// Takes a snapshot of a guest of either type.
@@ -87,9 +81,9 @@ pub(crate) async fn take(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
-    let request = deadline(message, client.timeout_or(SNAPSHOT));
+    let request = client.slow_request(message, SNAPSHOT);
     client.guests().create_snapshot(request).await?;
-    out.answer(&json!({}), String::new)
+    out.done()
 }
 
 pub(crate) async fn list(
@@ -111,12 +105,10 @@ pub(crate) async fn delete(
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
     let DeleteArgs { vmid, name, force } = args;
-    let request = deadline(
-        api::DeleteSnapshotRequest { vmid, name, force, r#type: kind.into() },
-        client.timeout_or(SNAPSHOT),
-    );
+    let request =
+        client.slow_request(api::DeleteSnapshotRequest { vmid, name, force, r#type: kind.into() }, SNAPSHOT);
     client.guests().delete_snapshot(request).await?;
-    out.answer(&json!({}), String::new)
+    out.done()
 }
 
 pub(crate) async fn rollback(
@@ -126,10 +118,8 @@ pub(crate) async fn rollback(
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
     let RollbackArgs { vmid, name, start } = args;
-    let request = deadline(
-        api::RollbackSnapshotRequest { vmid, name, start, r#type: kind.into() },
-        client.timeout_or(SNAPSHOT),
-    );
+    let request = client
+        .slow_request(api::RollbackSnapshotRequest { vmid, name, start, r#type: kind.into() }, SNAPSHOT);
     let answer = client.guests().rollback_snapshot(request).await?.into_inner();
     let guest = GuestSummary::required(answer.status)?;
     out.answer(&guest, String::new)

@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, note},
 };
 
 /// Ctrl-O, as in the original.
@@ -60,11 +60,10 @@ pub(super) async fn terminal(
     let first = ConsoleRequest { vmid, data: Default::default() };
     // The first word says whose port it is.
     typed.send(first).await.map_err(|_| Error::Incomplete("the console session"))?;
-    let answers = client.guests().console(ReceiverStream::new(keys)).await;
-    let mut answers = answers?.into_inner();
+    let mut answers = client.guests().console(ReceiverStream::new(keys)).await?.into_inner();
     let raw = Raw::begin()?;
     if raw.is_some() {
-        remark("note", "press Ctrl-O to exit\r");
+        note("press Ctrl-O to exit\r");
     }
     let (end, ended) = tokio::sync::oneshot::channel();
     // Nobody waits for a key that is never pressed: the process ends without this thread.

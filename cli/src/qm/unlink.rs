@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use quorate_daemon::client::deadline;
 use quorate_formats::guest::{VmConfig, references};
 use quorate_proto::guest::v1 as api;
 use serde_json::json;
 
-use super::{config::warn, entries::key_list, shared::MACHINE};
+use super::{entries::key_list, shared::MACHINE};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, warn, warn_all},
 };
 
 /// The default deadline. With `saferemove`, a deletion overwrites the whole volume.
@@ -67,17 +66,13 @@ pub(super) async fn unlink(args: UnlinkArgs, client: &Client, out: &mut Output<'
     if let Some(disk) = foreign.iter().find(|one| one.is_unused()) {
         (request.delete, request.delete_volumes) = (vec![disk.key.clone()], true);
     }
-    let response = client.guests().set_config(deadline(request, client.timeout_or(DELETE))).await;
-    let response = response?.into_inner();
-    warn(&response.warnings);
+    let response = client.guests().set_config(client.slow_request(request, DELETE)).await?.into_inner();
+    warn_all(&response.warnings);
     keys.retain(|key| response.pending.contains(key));
     let (pending, deleted) = (keys, response.deleted_volumes);
     if !pending.is_empty() {
         let keys = pending.join(", ");
-        remark(
-            "warning",
-            &format!("pending until the next start of VM {vmid}, and then kept as unused: {keys}"),
-        );
+        warn(format!("pending until the next start of VM {vmid}, and then kept as unused: {keys}"));
     }
     out.answer(&json!({ "pending": pending, "deleted_volumes": deleted }), || {
         deleted.iter().map(|volume| format!("Removed volume '{volume}'\n")).collect::<Vec<_>>().concat()

@@ -10,7 +10,12 @@ use std::{
 use quorate_pki::token::JoinToken;
 use quorate_proto::gateway::v1::{GetNodeRequest, GetPeerFingerprintRequest, JoinClusterRequest};
 
-use crate::{ask::ask, client::Client, error::Error, output::remark};
+use crate::{
+    ask::{ask, blocking},
+    client::Client,
+    error::Error,
+    output::note,
+};
 
 /// Adds the member's root password and its confirmed fingerprint to the request. A token is accepted in place of the password.
 /// Without a terminal, the fingerprint must be given, and the password is the first line of standard input.
@@ -46,7 +51,7 @@ async fn read_secret(prompt: String) -> Result<String, Error> {
         } else {
             io::stdin().lock().lines().next().unwrap_or_else(|| Ok(String::new()))
         };
-        secret.map_err(|source| Error::ReadInput { path: "standard input".into(), source })
+        secret.map_err(Error::unreadable("standard input"))
     })
     .await
 }
@@ -103,10 +108,7 @@ pub(super) async fn revoke_over_ssh(address: &str, token: &str) {
         Ok(output.is_ok_and(|output| output.status.success()))
     });
     if !revoked.await.unwrap_or(false) {
-        remark(
-            "note",
-            &format!("join token {id} was not revoked; if it is unused, it expires within five minutes"),
-        );
+        note(format!("join token {id} was not revoked; if it is unused, it expires within five minutes"));
     }
 }
 
@@ -117,13 +119,6 @@ fn host_of(address: &str) -> &str {
         _ => address,
     };
     host.trim_matches(['[', ']'])
-}
-
-/// Waits for the user on another thread, so that the connection to the gateway stays alive.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> Result<T, Error> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Error::Start(error.into()))?
 }
 
 #[cfg(test)]

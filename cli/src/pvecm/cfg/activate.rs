@@ -1,6 +1,5 @@
 //! `pvecm cfg activate`: enables the settings that an import has held.
 
-use quorate_daemon::client::deadline;
 use quorate_proto::cluster::v1::{ActivateImportRequest, restore_service_client::RestoreServiceClient};
 
 use super::backup::SNAPSHOT_TIMEOUT;
@@ -20,15 +19,14 @@ use crate::{
 Examples:
   pvecm cfg activate --dry-run
   pvecm cfg activate")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// List the held settings without enabling them
     #[arg(long)]
     pub(super) dry_run: bool,
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let request =
-        deadline(ActivateImportRequest { dry_run: args.dry_run }, client.timeout_or(SNAPSHOT_TIMEOUT));
+    let request = client.slow_request(ActivateImportRequest { dry_run: args.dry_run }, SNAPSHOT_TIMEOUT);
     let response = RestoreServiceClient::new(client.channel()).activate_import(request).await;
     let settings = response?.into_inner().settings;
     let state = if args.dry_run { "held" } else { "activated" };

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_config_backup::{Snapshot, archive};
-use quorate_daemon::{client::deadline, clock};
+use quorate_daemon::clock;
 use quorate_proto::config::v1::{BackupRequest, backup_response::Header};
 
 use crate::{client::Client, error::Error, output::Output};
@@ -25,7 +25,7 @@ Examples:
   pvecm cfg backup /root/config.tar
   pvecm cfg backup - | ssh backup 'cat > config.tar'
   tar -tf /root/config.tar")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Archive to create; - for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -36,8 +36,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     if args.file.as_os_str() == "-" {
         let mut bytes = Vec::new();
         archive::write(&mut bytes, &header, &snapshot).map_err(failed(&args.file))?;
-        out.raw(&bytes)?;
-        return Ok(());
+        return out.raw(&bytes);
     }
     let manifest = archive::create(&args.file, &header, &snapshot).map_err(failed(&args.file))?;
     let text = || {
@@ -65,7 +64,7 @@ pub(in crate::pvecm) async fn write_public(client: &Client, file: &Path) -> Resu
 
 /// Reads the whole config store at one version.
 pub(super) async fn snapshot(client: &Client) -> Result<(Header, Snapshot), Error> {
-    let request = deadline(BackupRequest {}, client.timeout_or(SNAPSHOT_TIMEOUT));
+    let request = client.slow_request(BackupRequest {}, SNAPSHOT_TIMEOUT);
     let parts = client.history().backup(request).await?.into_inner();
     let received = quorate_config_backup::receive(parts).await?;
     received.ok_or(Error::Incomplete("the snapshot of the config store"))

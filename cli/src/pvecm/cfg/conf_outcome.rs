@@ -8,7 +8,7 @@ use quorate_types::Reason;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
-use crate::{client::Client, error::Error, output::remark};
+use crate::{client::Client, error::Error, output::warn};
 
 /// The nodes watch the ring for 10 s, or for four failure detection times if that is longer; after a restart, twice.
 const PATIENCE: Duration = Duration::from_secs(150);
@@ -65,15 +65,12 @@ impl Outcome {
                 let is_news = |note: &&String| {
                     ["waits for", "not applied", "no majority"].iter().any(|it| note.contains(it))
                 };
-                configuration_notes.iter().filter(is_news).for_each(|note| remark("warning", note));
+                configuration_notes.iter().filter(is_news).for_each(warn);
                 return Ok(());
             }
             sleep(POLL_INTERVAL).await;
         }
-        remark(
-            "warning",
-            "corosync.conf is stored, but may still be rolled back; see 'pvecm status' and 'pvecm log'",
-        );
+        warn("corosync.conf is stored, but may still be rolled back; see 'pvecm status' and 'pvecm log'");
         Ok(())
     }
 }

@@ -1,7 +1,6 @@
 //! `pvecm cfg conflicts`: shows, restores and dismisses conflict copies.
 
 use clap::Subcommand;
-use quorate_daemon::client::deadline;
 use quorate_proto::config::v1::{
     Conflict, DismissConflictRequest, DropConflictRequest, GetConflictRequest, ListConflictsRequest,
     RestoreConflictRequest, UndoneChange, change, get_conflict_response::Part,
@@ -12,7 +11,7 @@ use super::{backup::SNAPSHOT_TIMEOUT, entry::Entry};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, printable, remark},
+    output::{Output, note, printable, tabulate},
 };
 
 /// Show conflict copies: writes on this node that the cluster's history has replaced.
@@ -28,7 +27,7 @@ Examples:
   pvecm cfg conflicts restore 0 --dry-run
   pvecm cfg conflicts dismiss 0
   pvecm cfg conflicts drop 0")]
-pub(super) struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     action: Option<Action>,
 }
@@ -140,8 +139,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             client.history().dismiss_conflict(request).await?;
             out.answer(&serde_json::json!({ "number": number }), || {
                 format!("conflict copy {number} dismissed\n")
-            })?;
-            Ok(())
+            })
         }
         Action::Drop { number } => {
             let request = client.request(DropConflictRequest { number });
@@ -149,8 +147,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             let document = serde_json::json!({ "number": number, "entries": answer.entries });
             out.answer(&document, || {
                 format!("conflict copy {number} with {} entries removed\n", answer.entries)
-            })?;
-            Ok(())
+            })
         }
     }
 }
@@ -160,15 +157,14 @@ async fn restore(
     out: &mut Output<'_>,
     request: RestoreConflictRequest,
 ) -> Result<(), Error> {
-    let response =
-        client.history().restore_conflict(deadline(request, client.timeout_or(SNAPSHOT_TIMEOUT))).await;
+    let response = client.history().restore_conflict(client.slow_request(request, SNAPSHOT_TIMEOUT)).await;
     let response = response?.into_inner();
     let described =
         |change: &UndoneChange| printable(&format!("{}: {}", change.path, change.obstacle)).into_owned();
     let blocked: Vec<String> =
         response.changes.iter().filter(|change| !change.obstacle.is_empty()).map(described).collect();
     if !response.applied && !request.dry_run {
-        remark("note", "--partial skips the blocked changes and restores the others");
+        note("--partial skips the blocked changes and restores the others");
         return Err(Error::Conflicts(blocked));
     }
     let json = |UndoneChange { path, deletion, obstacle }: &UndoneChange| serde_json::json!({ "path": path, "deletion": deletion, "obstacle": obstacle });
@@ -183,7 +179,7 @@ async fn restore(
     let document = serde_json::json!({ "applied": response.applied, "changes": changes });
     out.answer(&document, || response.changes.iter().map(line).chain([totals]).collect())?;
     if response.applied && !blocked.is_empty() {
-        remark("note", "'pvecm doctor' reports the copy until you restore the rest or dismiss it");
+        note("'pvecm doctor' reports the copy until you restore the rest or dismiss it");
     }
     Ok(())
 }
@@ -199,8 +195,6 @@ fn table(listed: &[Listed]) -> String {
     if listed.is_empty() {
         return "no conflict copies on this node\n".to_owned();
     }
-    let header =
-        ["NUMBER", "ENTRIES", "CHANGES", "VERSIONS", "REPLACED BY", "STATE"].map(str::to_owned).to_vec();
     let row = |copy: &Listed| {
         let versions = format!("{} to {}", copy.common_version + 1, copy.version);
         let numbers = [copy.number.to_string(), copy.entries.to_string(), copy.changes.to_string()];
@@ -209,7 +203,7 @@ fn table(listed: &[Listed]) -> String {
             .chain([versions, format!("version {}", copy.winner_version), copy.state.to_owned()])
             .collect()
     };
-    columns(&std::iter::once(header).chain(listed.iter().map(row)).collect::<Vec<_>>())
+    tabulate(&["NUMBER", "ENTRIES", "CHANGES", "VERSIONS", "REPLACED BY", "STATE"], listed.iter().map(row))
 }
 
 async fn show(client: &Client, out: &mut Output<'_>, number: u64, path: Option<String>) -> Result<(), Error> {
@@ -221,8 +215,7 @@ async fn show(client: &Client, out: &mut Output<'_>, number: u64, path: Option<S
             Some(Part::Item(item)) => {
                 let entry = Entry::of(item.entry)?;
                 if path.as_ref() == Some(&entry.path) {
-                    out.file(&item.content)?;
-                    return Ok(());
+                    return out.file(&item.content);
                 }
                 shown.entries.push(entry);
             }
@@ -246,13 +239,11 @@ async fn show(client: &Client, out: &mut Output<'_>, number: u64, path: Option<S
 
 impl Shown {
     fn text(&self) -> String {
-        let mut entries = vec![["VERSION", "WRITER", "SIZE", "MODIFIED", "PATH"].map(str::to_owned).to_vec()];
-        entries.extend(self.entries.iter().map(Entry::row));
-        let mut changes = vec![["VERSION", "CHANGE", "PATH", "CALLER"].map(str::to_owned).to_vec()];
-        changes.extend(self.changes.iter().map(|Left { version, kind, path, caller }| {
+        let entries = Entry::table(&self.entries);
+        let changes = self.changes.iter().map(|Left { version, kind, path, caller }| {
             vec![version.to_string(), (*kind).to_owned(), printable(path).into(), printable(caller).into()]
-        }));
-        format!("{}\n{}", columns(&entries), columns(&changes))
+        });
+        format!("{entries}\n{}", tabulate(&["VERSION", "CHANGE", "PATH", "CALLER"], changes))
     }
 }
 

@@ -24,7 +24,7 @@ Examples:
   pvecm cfg diff storage.cfg
   pvecm cfg diff storage.cfg 1180
   pvecm cfg diff storage.cfg 1180 1192")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Path of the file
     #[arg(value_name = "PATH")]
     path: String,

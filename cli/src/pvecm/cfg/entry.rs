@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::{
     error::Error,
-    output::printable,
+    output::{printable, tabulate},
     time::{local, timestamp},
 };
 
@@ -58,8 +58,12 @@ impl Entry {
         format!("{}{slash}", printable(&self.path))
     }
 
-    /// Version, writer, size, time and name: a row of the long list.
-    pub(super) fn row(&self) -> Vec<String> {
+    /// The long list, with a row for each entry.
+    pub(super) fn table(entries: &[Self]) -> String {
+        tabulate(&["VERSION", "WRITER", "SIZE", "MODIFIED", "PATH"], entries.iter().map(Self::row))
+    }
+
+    fn row(&self) -> Vec<String> {
         let numbers = [self.version.to_string(), self.writer.to_string(), self.size.to_string()];
         numbers.into_iter().chain([self.local_time.clone(), self.name()]).collect()
     }

@@ -12,7 +12,7 @@ use super::backup;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, printable, remark},
+    output::{Output, printable, warn},
 };
 
 /// Largest file that pmxcfs writes.
@@ -28,7 +28,7 @@ const PMXCFS_FILE_MAX: usize = 1 << 20;
 #[command(after_long_help = "\
 Examples:
   pvecm cfg export /root/config.db")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Database to create
     #[arg(value_name = "CONFIG.DB")]
     file: PathBuf,
@@ -42,7 +42,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     for path in tree.keys().filter(lacks_key).cloned().collect::<Vec<_>>() {
         tree.remove(&path);
         if !path.ends_with("/pve-ssl.pem") {
-            remark("warning", &format!("'{}' is omitted because its key is missing", printable(&path)));
+            warn(format!("'{}' is omitted because its key is missing", printable(&path)));
         }
     }
     // A key that was imported from Proxmox VE does not match the certificate that Quorate issued later.
@@ -54,16 +54,16 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         tree.remove(&path);
     }
     if let Some(warning) = omit_synchronous_jobs(&mut tree) {
-        remark("warning", &warning);
+        warn(&warning);
     }
     if tree.contains_key(IMPORT_HOLD) {
-        remark("warning", "held settings are exported as inactive; see 'pvecm cfg activate --dry-run'");
+        warn("held settings are exported as inactive; see 'pvecm cfg activate --dry-run'");
     }
     let (version, entries) = (header.version, tree.len());
     let written = database::write(&args.file, version, &tree);
     written.map_err(|source| Error::Export { path: args.file.clone(), source })?;
     for (path, _) in tree.iter().filter(|(_, copied)| copied.node.size() > PMXCFS_FILE_MAX) {
-        remark("warning", &format!("'{}' exceeds pmxcfs's limit of 1 MiB", printable(path)));
+        warn(format!("'{}' exceeds pmxcfs's limit of 1 MiB", printable(path)));
     }
     let text = || format!("{}: version {version}, {entries} entries\n", args.file.display());
     out.answer(&serde_json::json!({ "version": version, "entries": entries }), text)

@@ -20,7 +20,7 @@ const GENERATED_MAX: usize = 64 << 20;
 Examples:
   pvecm cfg get datacenter.cfg
   pvecm cfg get datacenter.cfg --linearizable")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Path of the file
     #[arg(value_name = "PATH")]
     path: String,
@@ -49,8 +49,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let request = client.request(GetRequest { path: args.path, linearizable: args.linearizable });
     let answer = client.config().get(request).await?.into_inner();
     if !out.is_json() {
-        out.file(&answer.content)?;
-        return Ok(());
+        return out.file(&answer.content);
     }
     let (content, content_bytes) = match String::from_utf8(answer.content.into()) {
         Ok(text) => (Some(text), None),

@@ -4,7 +4,7 @@ use super::version::{self, Version};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns},
+    output::{Output, tabulate},
 };
 
 /// List the versions of a file, newest first, with time, author and kind of change.
@@ -18,7 +18,7 @@ Examples:
   pvecm cfg history storage.cfg
   pvecm cfg history nodes/hp1/qemu-server/100.conf --limit 5
   pvecm cfg history storage.cfg --before 1200")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Path of the file
     #[arg(value_name = "PATH")]
     path: String,
@@ -37,9 +37,8 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 }
 
 fn table(versions: &[Version], asked: &str) -> String {
-    let header = ["VERSION", "TIME", "WRITER", "CALLER", "SIZE", "WHAT", ""].map(str::to_owned).to_vec();
     let rows = versions.iter().map(|version| version.row(asked));
-    columns(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
+    tabulate(&["VERSION", "TIME", "WRITER", "CALLER", "SIZE", "WHAT", ""], rows)
 }
 
 #[cfg(test)]

@@ -30,19 +30,12 @@ Examples:
   pvecm cfg import /root/config.db --dry-run
   pvecm cfg import /root/config.db --prefix nodes/pve1
   pvecm cfg import /root/config.db --force")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Database to import
     #[arg(value_name = "CONFIG.DB")]
     file: PathBuf,
     #[command(flatten)]
-    options: Options,
-}
-
-impl Args {
-    /// Whether the config store may be changed.
-    pub(super) const fn may_change(&self) -> bool {
-        !self.options.dry_run
-    }
+    pub(super) options: Options,
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {

@@ -3,11 +3,7 @@
 use quorate_proto::config::v1::ListRequest;
 
 use super::entry::Entry;
-use crate::{
-    client::Client,
-    error::Error,
-    output::{Output, columns},
-};
+use crate::{client::Client, error::Error, output::Output};
 
 /// List a directory of the config store. Works without quorum.
 #[derive(Debug, clap::Args)]
@@ -15,7 +11,7 @@ use crate::{
 Examples:
   pvecm cfg ls
   pvecm cfg ls nodes -r -l")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Path of the directory [default: the root directory]
     #[arg(value_name = "PATH", default_value = "", hide_default_value = true)]
     path: String,
@@ -32,7 +28,7 @@ pub(super) struct Args {
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let entries = entries(&args, client).await?;
-    out.answer(&entries, || if args.long { long(&entries) } else { short(&entries) })
+    out.answer(&entries, || if args.long { Entry::table(&entries) } else { short(&entries) })
 }
 
 /// All pages of the list.
@@ -49,10 +45,4 @@ async fn entries(args: &Args, client: &Client) -> Result<Vec<Entry>, Error> {
 
 fn short(entries: &[Entry]) -> String {
     entries.iter().map(|entry| entry.name() + "\n").collect()
-}
-
-fn long(entries: &[Entry]) -> String {
-    let header = ["VERSION", "WRITER", "SIZE", "MODIFIED", "PATH"].map(str::to_owned).to_vec();
-    let rows: Vec<Vec<String>> = std::iter::once(header).chain(entries.iter().map(Entry::row)).collect();
-    columns(&rows)
 }

@@ -11,7 +11,7 @@ use crate::{client::Client, error::Error, output::Output};
 Examples:
   pvecm cfg mkdir priv/lock
   pvecm cfg mkdir -p a/b/c")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Path of the directory
     #[arg(value_name = "PATH")]
     path: String,

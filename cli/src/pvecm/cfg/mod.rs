@@ -31,7 +31,7 @@ use crate::{client::Client, error::Error, output::Output};
 ///
 /// Reads work without quorum. A write requires quorum, and is acknowledged once members with a majority of the votes
 /// have it on disk. Paths are relative to /etc/pve: datacenter.cfg, nodes/hp1/qemu-server/100.conf.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm cfg ls
@@ -40,13 +40,7 @@ Examples:
   pvecm cfg watch nodes/hp1
   pvecm cfg history datacenter.cfg
   pvecm cfg backup /root/config.tar")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     Get(get::Args),
     Put(put::Args),
     Ls(ls::Args),
@@ -66,22 +60,22 @@ enum Action {
     Conflicts(conflicts::Args),
 }
 
-impl Args {
+impl Action {
     /// Whether the command may change the config store.
     pub(super) const fn may_change(&self) -> bool {
-        match &self.action {
-            Action::Put(_) | Action::Mkdir(_) | Action::Mv(_) | Action::Rm(_) | Action::Rollback(_) => true,
-            Action::Restore(args) => args.may_change(),
-            Action::Import(args) => args.may_change(),
-            Action::Conflicts(args) => args.may_change(),
-            Action::Activate(args) => !args.dry_run,
+        match self {
+            Self::Put(_) | Self::Mkdir(_) | Self::Mv(_) | Self::Rm(_) | Self::Rollback(_) => true,
+            Self::Restore(args) => !args.options.dry_run,
+            Self::Import(args) => !args.options.dry_run,
+            Self::Conflicts(args) => args.may_change(),
+            Self::Activate(args) => !args.dry_run,
             _ => false,
         }
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    match args.action {
+pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    match action {
         Action::Get(args) => get::run(args, client, out).await,
         Action::Put(args) => put::run(args, client, out).await,
         Action::Ls(args) => ls::run(args, client, out).await,

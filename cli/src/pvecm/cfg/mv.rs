@@ -13,7 +13,7 @@ use crate::{client::Client, error::Error, output::Output};
 #[command(after_long_help = "\
 Examples:
   pvecm cfg mv corosync.conf.new corosync.conf")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Source path
     #[arg(value_name = "FROM")]
     from: String,

@@ -1,10 +1,6 @@
 //! `pvecm cfg put`: write a whole file.
 
-use std::{
-    fs::File,
-    io::{self, Read},
-    path::{Path, PathBuf},
-};
+use std::{io, path::PathBuf};
 
 use quorate_formats::{datacenter, paths::DATACENTER_CFG};
 use quorate_proto::config::v1::PutRequest;
@@ -13,7 +9,12 @@ use super::{
     conf_outcome::{self, Outcome},
     entry::Entry,
 };
-use crate::{client::Client, error::Error, output::Output};
+use crate::{
+    client::Client,
+    error::Error,
+    input,
+    output::{Output, warn},
+};
 
 /// The most that a call can carry: far more than a file may have, which the daemon decides.
 const READ_MAX: u64 = 4 << 20;
@@ -30,7 +31,7 @@ Examples:
   pvecm cfg put new/path/file FILE -p
   pvecm cfg put datacenter.cfg FILE --expected-version 17   only if unchanged since version 17
   pvecm cfg put datacenter.cfg FILE --expected-version 0    only if it does not exist")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Path of the file in the config store
     #[arg(value_name = "PATH")]
     path: String,
@@ -48,7 +49,11 @@ pub(super) struct Args {
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let content = read(&args.file).map_err(|source| Error::ReadInput { path: args.file.clone(), source })?;
+    let content = if args.file.as_os_str() == "-" {
+        input::read(io::stdin(), &args.file, READ_MAX + 1)?
+    } else {
+        input::read_file(&args.file, READ_MAX + 1)?
+    };
     if content.len() as u64 > READ_MAX {
         return Err(Error::InputTooLong { path: args.file, max: READ_MAX });
     }
@@ -68,17 +73,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let entry = Entry::of(answer.entry)?;
     Outcome::wait(outcome, client).await?;
     for mistake in mistakes {
-        crate::output::remark("warning", &mistake);
+        warn(&mistake);
     }
     out.answer(&entry, || format!("{}: {} bytes, version {}\n", entry.name(), entry.size, entry.version))
-}
-
-fn read(file: &Path) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    if file.as_os_str() == "-" {
-        io::stdin().lock().take(READ_MAX + 1).read_to_end(&mut content)?;
-    } else {
-        File::open(file)?.take(READ_MAX + 1).read_to_end(&mut content)?;
-    }
-    Ok(content)
 }

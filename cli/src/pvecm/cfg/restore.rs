@@ -7,7 +7,6 @@ use std::{
     pin::pin,
 };
 
-use quorate_daemon::client::deadline;
 use quorate_proto::cluster::v1::{
     ApplyRestoreRequest, BackupFormat, RestoreOptions, RestoreResult, procedure_event::Level,
     restore_service_client::RestoreServiceClient,
@@ -16,10 +15,10 @@ use tokio::sync::Notify;
 
 use super::{backup::SNAPSHOT_TIMEOUT, upload::Upload};
 use crate::{
-    ask::ask,
+    ask::confirm,
     client::Client,
     error::Error,
-    output::{Output, printable, remark},
+    output::{Output, note, printable, remark, warn},
     procedure,
 };
 
@@ -37,27 +36,19 @@ Examples:
   pvecm cfg restore /root/config.tar --dry-run
   pvecm cfg restore /root/config.tar --prefix nodes/hp1/qemu-server
   pvecm cfg restore /root/config.tar --force")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Archive to restore; - for standard input
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]
-    options: Options,
-}
-
-impl Args {
-    /// Whether the config store may be changed.
-    pub(super) const fn may_change(&self) -> bool {
-        !self.options.dry_run
-    }
+    pub(super) options: Options,
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let data: Box<dyn Read + Send> = if args.file.as_os_str() == "-" {
         Box::new(io::stdin())
     } else {
-        let opened = File::open(&args.file);
-        Box::new(opened.map_err(|source| Error::ReadInput { path: args.file.clone(), source })?)
+        Box::new(File::open(&args.file).map_err(Error::unreadable(&args.file))?)
     };
     let upload = Upload { path: args.file, format: BackupFormat::Archive, data, wal: None };
     args.options.restore(upload, client, out).await
@@ -95,7 +86,7 @@ impl Options {
             dry_run: self.dry_run,
         };
         let plan = upload.plan(options, client).await?;
-        plan.warnings.iter().for_each(|warning| remark("warning", &printable(warning)));
+        plan.warnings.iter().for_each(|warning| warn(printable(warning)));
         out.answer(&plan, || plan.text())?;
         if self.dry_run || (plan.changes.is_empty() && plan.conflicts.is_empty()) {
             return Ok(());
@@ -104,33 +95,22 @@ impl Options {
             return Err(Error::Conflicts(plan.conflicts));
         }
         if !self.force {
-            confirm(plan.changes.len()).await?;
+            confirm(format!("Apply these {} changes? (yes/no): ", plan.changes.len())).await?;
         }
         let result = apply(plan.id, client).await?;
         remark("done", &format!("the config store is at version {}", result.version));
         if !plan.held.is_empty() {
             let next = "once the guests are off in the other cluster, run 'pvecm cfg activate'";
-            remark(
-                "note",
-                &format!("{} setting(s) that start guests or jobs are held; {next}", plan.held.len()),
-            );
+            note(format!("{} setting(s) that start guests or jobs are held; {next}", plan.held.len()));
         }
         crate::pvecm::user::warn_of_restrictions(&client.with_new_deadline()).await;
         Ok(())
     }
 }
 
-/// Prompts on another thread, so that the connection to the gateway stays alive.
-async fn confirm(changes: usize) -> Result<(), Error> {
-    let line =
-        tokio::task::spawn_blocking(move || ask(&format!("Apply these {changes} changes? (yes/no): ")));
-    let line = line.await.map_err(|error| Error::Start(error.into()))??;
-    if matches!(line.trim(), "y" | "yes") { Ok(()) } else { Err(Error::NotConfirmed) }
-}
-
 /// Starts the restore and waits for it. `--timeout`, if given, limits the wait for each transaction.
 async fn apply(plan_id: String, client: &Client) -> Result<RestoreResult, Error> {
-    let request = deadline(ApplyRestoreRequest { plan_id }, client.timeout_or(SNAPSHOT_TIMEOUT));
+    let request = client.slow_request(ApplyRestoreRequest { plan_id }, SNAPSHOT_TIMEOUT);
     let response = RestoreServiceClient::new(client.channel()).apply_restore(request).await;
     let id = response?.into_inner().procedure_id;
     let progress = Notify::new();

@@ -10,7 +10,7 @@ use crate::{client::Client, error::Error, output::Output};
 Examples:
   pvecm cfg rm old.cfg
   pvecm cfg rm old.cfg --expected-version 17   only if unchanged since version 17")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Path of the file or directory
     #[arg(value_name = "PATH")]
     path: String,

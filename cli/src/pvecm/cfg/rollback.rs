@@ -16,7 +16,7 @@ Examples:
   pvecm cfg history storage.cfg
   pvecm cfg diff storage.cfg 1180
   pvecm cfg rollback storage.cfg 1180")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Path of the file
     #[arg(value_name = "PATH")]
     path: String,

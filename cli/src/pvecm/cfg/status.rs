@@ -15,7 +15,7 @@ use crate::{client::Client, error::Error, output::Output};
 Examples:
   pvecm cfg status
   pvecm cfg status -o json")]
-pub(super) struct Args {}
+pub(crate) struct Args {}
 
 /// The document of `pvecm cfg status -o json`.
 #[derive(Debug, Serialize)]

@@ -25,7 +25,7 @@ Examples:
   pvecm cfg watch nodes/hp1 -o json
   pvecm cfg watch --after 17
   pvecm cfg watch --timeout 10s           watch for ten seconds")]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Watch only this path and its descendants [default: all paths]
     #[arg(value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,

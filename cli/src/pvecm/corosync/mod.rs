@@ -26,12 +26,12 @@ use crate::{
 };
 
 /// Runs `corosync-cfgtool` with these arguments, the program's name first.
-pub fn cfgtool(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+pub(crate) fn cfgtool(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     run(arguments, cfgtool::show).into()
 }
 
 /// Runs `corosync-quorumtool` with these arguments, the program's name first.
-pub fn quorumtool(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+pub(crate) fn quorumtool(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     run(arguments, quorumtool::show).into()
 }
 

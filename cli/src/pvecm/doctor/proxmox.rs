@@ -18,7 +18,7 @@ use serde::Serialize;
 use crate::{
     error::Error,
     exit::Exit,
-    output::{Output, columns, printable},
+    output::{Output, printable, tabulate},
 };
 
 /// The depth of a guest's configuration: `nodes/NODE/lxc/VMID.conf`.
@@ -61,8 +61,7 @@ impl From<Finding> for Remark {
 }
 
 pub(in crate::pvecm) fn run(source: &Path, out: &mut Output<'_>) -> Result<(), Error> {
-    let document =
-        examine(&read(source).map_err(|error| Error::ReadInput { path: source.to_owned(), source: error })?);
+    let document = examine(&read(source).map_err(Error::unreadable(source))?);
     out.answer(&document, || text(&document))?;
     Exit::Unfit.unless(document.guests.iter().all(|guest| guest.ready))
 }
@@ -152,19 +151,12 @@ fn text(document: &Document) -> String {
             (true, true) => "yes (template)",
             (false, _) => "no",
         };
-        let cells = [
-            &guest.vmid.to_string(),
-            guest.r#type,
-            guest.name.as_deref().unwrap_or("-"),
-            &guest.node,
-            verdict,
-        ]
-        .map(|cell: &str| printable(cell).into_owned());
-        cells.to_vec()
+        let (vmid, name) = (guest.vmid.to_string(), guest.name.as_deref().unwrap_or("-"));
+        [vmid.as_str(), guest.r#type, name, &guest.node, verdict]
+            .map(|cell| printable(cell).into_owned())
+            .to_vec()
     };
-    let header = ["VMID", "TYPE", "NAME", "NODE", "RUNS HERE"].map(str::to_owned).to_vec();
-    let mut text =
-        columns(&std::iter::once(header).chain(document.guests.iter().map(row)).collect::<Vec<_>>());
+    let mut text = tabulate(&["VMID", "TYPE", "NAME", "NODE", "RUNS HERE"], document.guests.iter().map(row));
     let line = |kind: &str, remark: &Remark| {
         format!("  {kind}: {}: {}\n", printable(&remark.key), printable(&remark.reason))
     };

@@ -14,12 +14,11 @@ use quorate_proto::cluster::v1::{
     link_service_client::LinkServiceClient,
 };
 use serde::Serialize;
-use tonic::Request;
 
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, remark},
+    output::{Output, columns, dry_run_text, warn},
     procedure::{follow_or_cancel, print_event},
 };
 
@@ -31,7 +30,7 @@ const VALIDATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Links are numbered from 0, and every node has an address on each. The ring keeps running during a change: all nodes first
 /// validate their addresses, a new link must connect all nodes before an old one is removed, and a failed change is rolled back.
 /// Ctrl-C cancels a change and rolls it back. If the command is killed, the change continues; repeat the command to follow it.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm link list
@@ -41,13 +40,7 @@ Examples:
   pvecm link set 0 hp2=10.10.10.9                        change the address of one node
   pvecm link remove 1
   pvecm link remove 1 --dry-run                          print the steps without changing anything")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     /// Show the links with the nodes' addresses
     List,
     /// Show this node's links to each other node: connected or not, latency, MTU
@@ -85,7 +78,7 @@ enum Action {
 }
 
 #[derive(Debug, Clone, Copy, clap::Args)]
-struct Options {
+pub(crate) struct Options {
     /// Validate the change and print its steps without applying it
     #[arg(long)]
     dry_run: bool,
@@ -119,15 +112,15 @@ struct Listed {
     addresses: BTreeMap<String, String>,
 }
 
-impl Args {
+impl Action {
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
-        !matches!(self.action, Action::List | Action::Status)
+        !matches!(self, Self::List | Self::Status)
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let (change, options) = match args.action {
+pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let (change, options) = match action {
         Action::List => return list(client, out).await,
         Action::Status => return status::run(client, out).await,
         Action::Add { addresses, priority, options } => {
@@ -146,14 +139,10 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 
 async fn apply(client: &Client, request: ChangeLinkRequest) -> Result<Changed, Error> {
     let dry_run = request.dry_run;
-    let mut request = Request::new(request);
-    request.set_timeout(client.timeout_or(VALIDATION_TIMEOUT));
+    let request = client.slow_request(request, VALIDATION_TIMEOUT);
     let plan = LinkServiceClient::new(client.channel()).change_link(request).await?.into_inner();
     for node in &plan.unreachable_nodes {
-        remark(
-            "warning",
-            &format!("{node} is unreachable and was not checked; it applies the change when it returns"),
-        );
+        warn(format!("{node} is unreachable and was not checked; it applies the change when it returns"));
     }
     let config_version = if plan.procedure_id.is_empty() {
         plan.config_version
@@ -180,8 +169,7 @@ fn text(changed: &Changed) -> String {
     if !changed.dry_run {
         return format!("all nodes use config_version {}\n", changed.config_version);
     }
-    let steps: String = changed.steps.iter().map(|step| format!("  - {step}\n")).collect();
-    format!("all reachable nodes accept the change; nothing was changed. Steps:\n{steps}")
+    dry_run_text("all reachable nodes accept the change", &changed.steps)
 }
 
 async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns},
+    output::{Output, tabulate},
     pvecm::view,
 };
 
@@ -70,9 +70,7 @@ pub(super) async fn run(client: &Client, out: &mut Output<'_>) -> Result<(), Err
     let links: Vec<Shown> = answer.links.into_iter().map(|link| Shown::new(link, &names)).collect();
     out.answer(&links, || {
         let header = ["NODEID", "NODE", "LINK", "FROM", "TO", "STATE", "LATENCY", "MTU", "CIPHER"];
-        let mut rows = vec![header.map(str::to_owned).to_vec()];
-        rows.extend(links.iter().map(Shown::row));
-        columns(&rows)
+        tabulate(&header, links.iter().map(Shown::row))
     })
 }
 

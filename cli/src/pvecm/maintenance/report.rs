@@ -10,9 +10,9 @@ use serde_json::json;
 use super::{Enable, Unplaced};
 use crate::{
     error::Error,
-    output::{Output, remark},
+    output::{Output, vmid_list, warn, warn_all},
     pvecm::explain::Verdict,
-    time::{local, timestamp},
+    time::{local, rfc3339, timestamp},
 };
 
 /// The progress of a guest, as `-o json` prints it.
@@ -114,7 +114,7 @@ pub(super) fn print_plan(
     out: &mut Output<'_>,
 ) -> Result<bool, Error> {
     let EnableMaintenanceResponse { plan, already_enabled, stopped, unchecked, warnings } = response;
-    warnings.iter().for_each(|warning| crate::output::remark("warning", warning));
+    warn_all(&warnings);
     crate::ha::warn_of_unchecked(unchecked);
     let plan = plan.unwrap_or_default();
     let moves: Vec<Move> = plan.moves.iter().map(Move::from).collect();
@@ -131,8 +131,7 @@ pub(super) fn print_plan(
         unplaced.push(json!({ "vmid": vmid, "reason": guest.reason }));
     }
     if !stopped.is_empty() {
-        let vmids: Vec<String> = stopped.iter().map(u32::to_string).collect();
-        text += &format!("stopped guests stay on the node: {}\n", vmids.join(", "));
+        text += &format!("stopped guests stay on the node: {}\n", vmid_list(&stopped));
     }
     let is_feasible = unplaced.is_empty() || args.unplaced.is_some();
     let state = match (args.dry_run, already_enabled) {
@@ -164,7 +163,6 @@ pub(super) fn print_status(
     let lines = |all: &[GuestProgress]| {
         guests(all).iter().map(|guest| format!("  {}\n", guest.text())).collect::<Vec<_>>().concat()
     };
-    let time = |since: Option<&prost_types::Timestamp>| timestamp(since).map(|time| time.to_string());
     let (mut text, mut nodes) = (String::new(), Vec::new());
     for one in &status.nodes {
         let NodeMaintenance { node, enabled, user, since, .. } = one;
@@ -173,7 +171,7 @@ pub(super) fn print_status(
         text += &format!("{node}: {phase} ({change} {who})\n{}", lines(&one.guests));
         nodes.push(json!({
             "node": node, "enabled": enabled, "phase": phase, "user": user,
-            "since": time(since.as_ref()), "guests": guests(&one.guests),
+            "since": rfc3339(since.as_ref()), "guests": guests(&one.guests),
         }));
     }
     if nodes.is_empty() {
@@ -187,11 +185,11 @@ pub(super) fn print_status(
         let state = if run.running { "rebalancing" } else { "last rebalancing" };
         let who = heading(&run.user, run.since.as_ref(), "automatically");
         text += &format!("{state} (started {who})\n{}", lines(&run.guests));
-        json!({ "running": run.running, "user": run.user, "since": time(run.since.as_ref()), "guests": guests(&run.guests) })
+        json!({ "running": run.running, "user": run.user, "since": rfc3339(run.since.as_ref()), "guests": guests(&run.guests) })
     });
     out.answer(&json!({ "quorate": status.quorate, "nodes": nodes, "rebalancing": rebalancing }), || text)?;
     if !status.quorate && !out.is_json() {
-        remark("warning", "this node has no quorum, so the status may be out of date");
+        warn("this node has no quorum, so the status may be out of date");
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Subcommand;
-use quorate_daemon::{client::deadline, status};
+use quorate_daemon::status;
 use quorate_proto::cluster::v1::{
     self as api, NotificationEntry, notification_service_client::NotificationServiceClient,
 };
@@ -18,7 +18,7 @@ use self::options::Options;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, printable, remark},
+    output::{Output, printable, remark, tabulate},
 };
 
 /// It exceeds the node's own limit for a delivery.
@@ -28,20 +28,14 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// A target is a destination: sendmail, an SMTP server, Gotify or a webhook. It receives the notifications of each matcher that
 /// names it. See docs/guide/notifications.md.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm notification add sendmail ops --mailto ops@example.org
   pvecm notification add gotify phone --server https://push.example.org --token-file -
   pvecm notification add matcher urgent --match-severity error --target ops --target phone
   pvecm notification test phone")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     /// List the targets and matchers, and this node's undelivered messages
     List,
     /// Show the settings of a target or matcher, without secrets
@@ -81,25 +75,23 @@ enum Action {
     },
 }
 
-impl Args {
+impl Action {
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
-        matches!(self.action, Action::Add { .. } | Action::Set { .. } | Action::Remove { .. })
+        matches!(self, Self::Add { .. } | Self::Set { .. } | Self::Remove { .. })
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let (mut service, digest) = (NotificationServiceClient::new(client.channel()), String::new());
-    let (name, result) = match args.action {
+    let (name, result) = match action {
         Action::List => {
             let entries = entries(client).await?;
-            out.answer(&entries.iter().map(document).collect::<Value>(), || table(&entries))?;
-            return Ok(());
+            return out.answer(&entries.iter().map(document).collect::<Value>(), || table(&entries));
         }
         Action::Show { name } => {
             let entry = find(client, &name).await?;
-            out.answer(&document(&entry), || details(&entry))?;
-            return Ok(());
+            return out.answer(&document(&entry), || details(&entry));
         }
         Action::Add { kind, name, options } => {
             let (is_target, settings) = (kind != "matcher", options.settings(Vec::new())?);
@@ -131,15 +123,12 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             (name, if origin == "user-created" { "removed" } else { "reset" })
         }
         Action::Test { name } => {
-            let request = deadline(
-                api::TestNotificationTargetRequest { name: name.clone() },
-                client.timeout_or(TEST_TIMEOUT),
-            );
+            let request =
+                client.slow_request(api::TestNotificationTargetRequest { name: name.clone() }, TEST_TIMEOUT);
             service.test_notification_target(request).await?;
-            out.answer(&json!({"name": name, "result": "accepted"}), || {
+            return out.answer(&json!({"name": name, "result": "accepted"}), || {
                 format!("'{name}' accepted the test message\n")
-            })?;
-            return Ok(());
+            });
         }
     };
     out.answer(&json!({"name": name, "result": result}), || format!("'{name}' was {result}\n"))
@@ -178,7 +167,7 @@ fn document(entry: &NotificationEntry) -> Value {
 
 fn table(entries: &[NotificationEntry]) -> String {
     let is_enabled = |entry: &NotificationEntry| values(entry, "disable") != ["1"];
-    let mut rows = vec![["NAME", "TYPE", "DESTINATION", "STATE"].map(str::to_owned).to_vec()];
+    let mut rows = Vec::new();
     for entry in entries {
         let is_routed = entries.iter().any(|it| is_enabled(it) && values(it, "target").contains(&entry.name));
         let state = match entry.queued {
@@ -197,7 +186,7 @@ fn table(entries: &[NotificationEntry]) -> String {
                 .to_vec(),
         );
     }
-    columns(&rows)
+    tabulate(&["NAME", "TYPE", "DESTINATION", "STATE"], rows)
 }
 
 /// The settings as the options take them.

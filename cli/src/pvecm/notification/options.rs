@@ -15,7 +15,7 @@ use crate::{error::Error, password};
 const SECRET_MAX: usize = 4 << 10;
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Options {
+pub(crate) struct Options {
     /// A description
     #[arg(long, value_name = "TEXT")]
     comment: Option<String>,

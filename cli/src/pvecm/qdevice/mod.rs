@@ -20,16 +20,17 @@ use serde::Serialize;
 
 use super::view::DeviceBlock;
 use crate::{
+    ask::blocking,
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, note},
 };
 
 /// Set up, show or remove the QDevice, an external vote from a QNetd server.
 ///
 /// With a QDevice, a cluster of two nodes survives the loss of either. SSH access to the server, a host that runs
 /// corosync-qnetd, is optional: sign one file there and copy two files back. See docs/guide/qdevice.md.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   pvecm qdevice request request.csr       write a signing request and print the next steps
@@ -37,13 +38,7 @@ Examples:
   pvecm qdevice setup 10.0.0.9            all steps at once; logs in to the server as root
   pvecm qdevice status
   pvecm qdevice remove")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     /// Write a certificate signing request, and print how to sign it on the QNetd server
     Request {
         /// Output file
@@ -63,7 +58,7 @@ enum Action {
 }
 
 #[derive(Debug, clap::Args)]
-struct SetupArgs {
+pub(crate) struct SetupArgs {
     /// Name or address of the QNetd server
     #[arg(value_name = "ADDRESS")]
     address: String,
@@ -108,20 +103,18 @@ struct Changed {
     dry_run: bool,
 }
 
-impl Args {
+impl Action {
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
         !matches!(
-            self.action,
-            Action::Status
-                | Action::Remove { dry_run: true }
-                | Action::Setup(SetupArgs { dry_run: true, .. })
+            self,
+            Self::Status | Self::Remove { dry_run: true } | Self::Setup(SetupArgs { dry_run: true, .. })
         )
     }
 }
 
-pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    match &args.action {
+pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    match &action {
         Action::Request { file } => request(file, client, out).await,
         Action::Setup(args) => setup(args, client, out).await,
         Action::Status => status(client, out).await,
@@ -175,7 +168,7 @@ async fn setup(args: &SetupArgs, client: &Client, out: &mut Output<'_>) -> Resul
             "nothing was changed. The QNetd server {host} would have {votes} vote(s), algorithm {algorithm}\n"
         )
     } else {
-        remark("note", "'pvecm qdevice status' shows whether the QNetd server is reachable");
+        note("'pvecm qdevice status' shows whether the QNetd server is reachable");
         format!("the QNetd server {host} has {votes} vote(s), algorithm {algorithm}\n")
     };
     out.answer(&Changed { config_version, algorithm, votes, dry_run: args.dry_run }, || text)
@@ -183,33 +176,24 @@ async fn setup(args: &SetupArgs, client: &Client, out: &mut Output<'_>) -> Resul
 
 /// The certificates from the user's files or over ssh; `None` if this setup needs none.
 async fn certificates(args: &SetupArgs, client: &Client) -> Result<Option<Certificates>, Error> {
+    let read = |path: &PathBuf| fs::read(path).map_err(Error::unreadable(path));
     let (ca, certificate) = match (&args.ca, &args.certificate) {
         _ if args.insecure => return Ok(None),
         (None, None) if args.dry_run => return Ok(None),
-        (Some(ca), Some(certificate)) => (read_input(ca)?, read_input(certificate)?),
-        (None, None) => {
+        (Some(ca), Some(certificate)) => (read(ca)?, read(certificate)?),
+        // clap accepts the two files only together.
+        _ => {
             if !args.use_ssh {
-                remark(
-                    "note",
-                    &format!("no certificate was given: having one signed over ssh as root@{}", args.address),
-                );
+                note(format!(
+                    "no certificate was given: having one signed over ssh as root@{}",
+                    args.address
+                ));
             }
             let (request, address) = (create_csr(client).await?, args.address.clone());
-            // On another thread, so that the connection to the gateway stays alive.
-            let sign = move || ssh::sign(&address, &request.cluster_name, &request.csr);
-            tokio::task::spawn_blocking(sign).await.map_err(|error| Error::Start(error.into()))??
-        }
-        _ => {
-            let problem = "ca, certificate: both are required; 'pvecm qdevice request FILE' explains how to get them \
-                           (or use --use_ssh or --insecure)";
-            return Err(Error::invalid(problem));
+            blocking(move || ssh::sign(&address, &request.cluster_name, &request.csr)).await?
         }
     };
     Ok(Some(Certificates { ca: ca.into(), certificate: certificate.into() }))
-}
-
-fn read_input(path: &Path) -> Result<Vec<u8>, Error> {
-    fs::read(path).map_err(|source| Error::ReadInput { path: path.to_owned(), source })
 }
 
 async fn status(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {

@@ -6,8 +6,8 @@ use quorate_proto::cluster::v1::{NodeUpdatePlan, PlanRollingUpdateResponse, Rebo
 use serde::Serialize;
 
 use crate::{
-    output::{columns, printable},
-    time::{local, timestamp},
+    output::{printable, tabulate, vmid_list},
+    time::{local, rfc3339, timestamp},
 };
 
 /// An update, as `-o json` prints it.
@@ -83,7 +83,7 @@ impl From<&RollingUpdate> for Update {
             id: update.id.clone(),
             state: word(update.state().as_str_name(), "ROLLING_UPDATE_STATE_"),
             user: update.user.clone(),
-            started: timestamp(update.start_time.as_ref()).map(|time| time.to_string()),
+            started: rfc3339(update.start_time.as_ref()),
             upid: update.upid.clone(),
             nodes: nodes.collect(),
             waiting_for: update.waiting_for.clone(),
@@ -132,16 +132,11 @@ pub(super) fn status_text(update: &RollingUpdate) -> String {
     }
     for (name, vmids) in [("Restarted", &update.restarted_guests), ("Stopped", &update.stopped_guests)] {
         if !vmids.is_empty() {
-            let vmids: Vec<String> = vmids.iter().map(u32::to_string).collect();
-            let _ = writeln!(text, "{name} guests: {}", vmids.join(", "));
+            let _ = writeln!(text, "{name} guests: {}", vmid_list(vmids));
         }
     }
     let row = |node: Node| vec![node.name, node.step, if node.rebooted { "yes" } else { "no" }.to_owned()];
-    let header = ["NODE", "STEP", "REBOOTED"].map(str::to_owned).to_vec();
-    format!(
-        "{text}\n{}",
-        columns(&std::iter::once(header).chain(nodes.into_iter().map(row)).collect::<Vec<_>>())
-    )
+    format!("{text}\n{}", tabulate(&["NODE", "STEP", "REBOOTED"], nodes.into_iter().map(row)))
 }
 
 pub(super) fn plan_text(plan: &Plan) -> String {

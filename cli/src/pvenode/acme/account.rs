@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_daemon::client::deadline;
 use quorate_formats::acme::DEFAULT_ACCOUNT;
 use quorate_proto::cluster::v1::{self as api, acme_service_client::AcmeServiceClient};
 use serde_json::{Value, json};
@@ -12,7 +11,7 @@ use crate::{
     ask::ask,
     client::Client,
     error::Error,
-    output::{Output, columns, printable, remark},
+    output::{Output, columns, printable, warn},
 };
 
 /// Outlasts clusterd's timeout for the server, whose error has the cause.
@@ -75,7 +74,7 @@ impl Register {
     async fn request(self, client: &Client) -> Result<api::RegisterAcmeAccountRequest, Error> {
         let directory = self.directory.unwrap_or_default();
         let query = api::GetAcmeDirectoryRequest { directory: directory.clone() };
-        let query = deadline(query, client.timeout_or(DIRECTORY_TIMEOUT));
+        let query = client.slow_request(query, DIRECTORY_TIMEOUT);
         let metadata = AcmeServiceClient::new(client.channel()).get_acme_directory(query).await;
         let mut terms = metadata?.into_inner().terms_of_service;
         if !terms.is_empty() && !self.accept_tos {
@@ -139,7 +138,7 @@ async fn list(client: &Client, name: String) -> Result<Vec<api::AcmeAccount>, Er
     let request = client.request(api::ListAcmeAccountsRequest { name });
     let response = AcmeServiceClient::new(client.channel()).list_acme_accounts(request).await;
     let accounts = response?.into_inner().accounts;
-    accounts.iter().filter(|it| !it.problem.is_empty()).for_each(|it| remark("warning", &it.problem));
+    accounts.iter().filter(|it| !it.problem.is_empty()).for_each(|it| warn(&it.problem));
     Ok(accounts)
 }
 

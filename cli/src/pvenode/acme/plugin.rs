@@ -1,6 +1,6 @@
 //! `pvenode acme plugin`.
 
-use std::{fs::File, io::Read as _, path::PathBuf};
+use std::path::PathBuf;
 
 use quorate_formats::acme::{DATA_MAX, PUBLIC_KEYS, STANDALONE};
 use quorate_proto::cluster::v1::{self as api, acme_service_client::AcmeServiceClient};
@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, printable, remark},
+    input,
+    output::{Output, columns, printable, warn},
 };
 
 #[derive(Debug, clap::Subcommand)]
@@ -88,9 +89,7 @@ impl Settings {
 
 /// Reads one byte more than the limit, so that clusterd rejects a longer file.
 fn read_data(path: PathBuf) -> Result<String, Error> {
-    let mut data = Vec::new();
-    let read = File::open(&path).and_then(|file| file.take(DATA_MAX as u64 + 1).read_to_end(&mut data));
-    read.map(|_| data_encoding::BASE64.encode(&data)).map_err(|source| Error::ReadInput { path, source })
+    Ok(data_encoding::BASE64.encode(&input::read_file(&path, DATA_MAX as u64 + 1)?))
 }
 
 impl Action {
@@ -102,7 +101,7 @@ impl Action {
             Self::Remove { id } => {
                 let request = client.request(api::DeleteAcmePluginRequest { id });
                 service.delete_acme_plugin(request).await?;
-                return out.answer(&json!({}), String::new);
+                return out.done();
             }
             Self::Add { kind, settings } => {
                 api::SetAcmePluginRequest { r#type: kind, ..settings.request(Vec::new())? }
@@ -112,17 +111,14 @@ impl Action {
             }
         };
         let response = service.set_acme_plugin(client.request(request)).await?;
-        response.into_inner().plugin.iter().for_each(warn);
-        out.answer(&json!({}), String::new)
+        response.into_inner().plugin.iter().for_each(warn_of_problem);
+        out.done()
     }
 }
 
-fn warn(plugin: &api::AcmePlugin) {
+fn warn_of_problem(plugin: &api::AcmePlugin) {
     if !plugin.problem.is_empty() {
-        remark(
-            "warning",
-            &format!("this node cannot use plugin '{}': {}", printable(&plugin.id), plugin.problem),
-        );
+        warn(format!("this node cannot use plugin '{}': {}", printable(&plugin.id), plugin.problem));
     }
 }
 
@@ -134,7 +130,7 @@ async fn show(client: &Client, id: String, kind: Option<String>, out: &mut Outpu
     let header = ["plugin", "type", "data"].into_iter().chain(PUBLIC_KEYS).map(str::to_uppercase);
     let (mut rows, mut documents) = (vec![header.collect()], Vec::new());
     for plugin in plugins.iter().filter(|it| kind.as_ref().is_none_or(|only| *only == it.r#type)) {
-        warn(plugin);
+        warn_of_problem(plugin);
         let api::AcmePlugin { id, r#type, settings, has_data, problem } = plugin;
         let cells = [id.as_str(), r#type, if *has_data { "(hidden)" } else { "-" }];
         let values = PUBLIC_KEYS.map(|key| settings.get(key).map_or("-", String::as_str));

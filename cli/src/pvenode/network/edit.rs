@@ -6,11 +6,11 @@ use quorate_proto::cluster::v1::{
     ApplyClusterNetworkRequest, EditNetworkRequest, NetworkEdit, NodeNetworkEdits, network_edit::Action,
 };
 
-use super::{changes, invalid, service, show, trial};
+use super::{changes, service, show, trial};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, note},
 };
 
 #[derive(Debug, clap::Args)]
@@ -127,7 +127,7 @@ impl Scope {
         out: &mut Output<'_>,
     ) -> Result<(), Error> {
         if edit.action() == Action::Update && edit.settings.is_empty() {
-            return Err(invalid("no setting is given; see 'pvenode network set --help'"));
+            return Err(Error::invalid("no setting is given; see 'pvenode network set --help'"));
         }
         let node_edits = by_node(&edit)?;
         if self.all_nodes || !self.nodes.is_empty() {
@@ -137,13 +137,13 @@ impl Scope {
             return self.options.roll_out(client, request, out).await;
         }
         if !node_edits.is_empty() {
-            return Err(invalid("values of the form NODE=VALUE need --all-nodes or --nodes"));
+            return Err(Error::invalid("values of the form NODE=VALUE need --all-nodes or --nodes"));
         }
         if edit.action() == Action::Convert {
             return self.options.apply(client, vec![edit], String::new(), out).await;
         }
         if self.options.yes || self.options.dry_run || self.options.accept_interruption {
-            return Err(invalid(
+            return Err(Error::invalid(
                 "--yes, --dry-run and --accept-interruption need --all-nodes or --nodes; otherwise the change stays pending until 'pvenode network apply'",
             ));
         }
@@ -151,7 +151,7 @@ impl Scope {
         let pending = service(client).edit_network(request).await?.into_inner();
         show::pending(&pending.diff, &pending.digest, &pending.problems, out)?;
         if !pending.diff.is_empty() {
-            remark("note", show::PENDING);
+            note(show::PENDING);
         }
         Ok(())
     }
@@ -167,20 +167,20 @@ fn by_node(edit: &NetworkEdit) -> Result<Vec<NodeNetworkEdits>, Error> {
             match (item.split_once('='), values.last_mut()) {
                 (Some((node, value)), _) => values.push((node, value.to_owned())),
                 (None, Some((_, value))) => value.extend([",", item]),
-                (None, None) => return Err(invalid(format!("{key}: expected NODE=VALUE,NODE=VALUE"))),
+                (None, None) => return Err(Error::invalid(format!("{key}: expected NODE=VALUE,NODE=VALUE"))),
             }
         }
         for (node, value) in values {
             let previous =
                 edits.entry(node).or_insert_with(|| edit.clone()).settings.insert(key.clone(), value);
             if previous.as_ref() != Some(list) {
-                return Err(invalid(format!("{key}: node '{node}' is named twice")));
+                return Err(Error::invalid(format!("{key}: node '{node}' is named twice")));
             }
         }
     }
     let complete = |(node, edit): (&str, NetworkEdit)| {
         if let Some((key, _)) = edit.settings.iter().find(differs) {
-            return Err(invalid(format!("{key}: no value for node '{node}'")));
+            return Err(Error::invalid(format!("{key}: no value for node '{node}'")));
         }
         Ok(NodeNetworkEdits { node: node.to_owned(), edits: vec![edit] })
     };

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use quorate_proto::cluster::v1::{GetHostNetworkResponse, HostInterface, NetworkProblem};
 use serde_json::{Value, json};
 
-use super::invalid;
 use crate::{
     error::Error,
-    output::{Output, columns, printable, remark},
+    output::{Output, note, printable, remark, tabulate},
 };
 
 pub(super) const PENDING: &str =
@@ -52,8 +51,6 @@ fn row(it: &HostInterface) -> Vec<String> {
 
 pub(super) fn list(network: &GetHostNetworkResponse, out: &mut Output<'_>) -> Result<(), Error> {
     let header = ["NAME", "TYPE", "STATE", "PORTS", "VLANS", "ADDRESS", "GATEWAY", "MTU", "PENDING"];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    rows.extend(network.interfaces.iter().map(row));
     let trial = network
         .trial
         .as_ref()
@@ -61,13 +58,13 @@ pub(super) fn list(network: &GetHostNetworkResponse, out: &mut Output<'_>) -> Re
     let interfaces: Vec<_> = network.interfaces.iter().map(document).collect();
     let document =
         json!({"interfaces": interfaces, "read_only_reason": network.read_only_reason, "trial": trial});
-    out.answer(&document, || columns(&rows))?;
+    out.answer(&document, || tabulate(&header, network.interfaces.iter().map(row)))?;
     if !network.read_only_reason.is_empty() {
-        remark("note", &format!("the configuration is read-only: {}", network.read_only_reason));
+        note(format!("the configuration is read-only: {}", network.read_only_reason));
     } else if let Some(trial) = &network.trial {
-        remark("note", &format!("a trial is running; see 'pvecm procedure watch {}'", trial.procedure_id));
+        note(format!("a trial is running; see 'pvecm procedure watch {}'", trial.procedure_id));
     } else if !network.diff.is_empty() {
-        remark("note", PENDING);
+        note(PENDING);
     }
     Ok(())
 }
@@ -78,8 +75,9 @@ pub(super) fn interface(
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
     let found = network.interfaces.iter().find(|it| it.name == name);
-    let it = found
-        .ok_or_else(|| invalid(format!("there is no interface '{name}'; see 'pvenode network list'")))?;
+    let it = found.ok_or_else(|| {
+        Error::invalid(format!("there is no interface '{name}'; see 'pvenode network list'"))
+    })?;
     let place = if it.file.is_empty() { String::new() } else { format!("{}:{}", it.file, it.line) };
     let mut lines = vec![("type", &*it.r#type)];
     lines.extend(BTreeMap::from_iter(it.settings.iter().map(|(key, value)| (&**key, &**value))));

@@ -6,7 +6,6 @@ use std::{
 };
 
 use prost::Message as _;
-use quorate_daemon::client::deadline;
 use quorate_proto::cluster::v1::{
     ApplyClusterNetworkRequest, ApplyNetworkRequest, ConfirmNetworkRequest, NetworkApplyResult, NetworkEdit,
     NetworkTrial, NodeNetworkPlan, network_service_client::NetworkServiceClient,
@@ -19,7 +18,7 @@ use super::{service, show};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, remark},
+    output::{Output, remark, warn},
     procedure,
 };
 
@@ -56,8 +55,7 @@ impl Options {
             accept_interruption: self.accept_interruption,
             accepted_guests: Vec::new(),
         };
-        let response = service(client).apply_network(deadline(request, client.timeout_or(CHECKS))).await;
-        let started = response?.into_inner();
+        let started = service(client).apply_network(client.slow_request(request, CHECKS)).await?.into_inner();
         let plan = NodeNetworkPlan { node: String::new(), diff: started.diff, warnings: started.warnings };
         finish(client, &started.procedure_id, &[plan], out).await
     }
@@ -74,8 +72,7 @@ impl Options {
             accept_interruption: self.accept_interruption,
             ..request
         };
-        let response =
-            service(client).apply_cluster_network(deadline(request, client.timeout_or(CHECKS))).await;
+        let response = service(client).apply_cluster_network(client.slow_request(request, CHECKS)).await;
         let started = response?.into_inner();
         finish(client, &started.procedure_id, &started.plans, out).await
     }
@@ -147,7 +144,7 @@ async fn prompt(client: &Client, id: &str, mut trials: UnboundedReceiver<Network
                 };
                 match result {
                     Ok(()) => open = None,
-                    Err(error) => remark("warning", &client.explain(error).to_string()),
+                    Err(error) => warn(client.explain(error).to_string()),
                 }
             }
             trial = trials.recv() => {
