@@ -58,4 +58,3 @@ pub use interrupt::{Interrupt, Interrupts};
 pub use node::Node;
 pub use plan::{Groups, GroupsError, Mode, NETWORKS, Setup};
 pub use playground::{Playground, bin_dir};
-pub use report::{NodeReport, report};

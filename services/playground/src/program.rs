@@ -6,7 +6,9 @@ use std::{
 };
 
 use crate::{
-    Error, Groups, GroupsError, Interrupt, Interrupts, Mode, Playground, Setup, demo, demo::DemoError, report,
+    Error, Groups, Interrupt, Interrupts, Mode, Playground, Setup,
+    demo::{self, DemoError},
+    report,
 };
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_daemon::telemetry::chain;
@@ -95,7 +97,7 @@ enum Command {
     /// Partition the network into groups of nodes, such as hp1,hp2/hp3
     Partition {
         /// Groups separated by '/', nodes by ','; with --network, omit it to isolate every node
-        #[arg(value_parser = parse_groups, required_unless_present = "network")]
+        #[arg(required_unless_present = "network")]
         groups: Option<Groups>,
         /// Partition only this network, numbered from 0
         #[arg(long, value_name = "NUMBER")]
@@ -120,10 +122,6 @@ enum Command {
     Man,
 }
 
-fn parse_groups(text: &str) -> Result<Groups, GroupsError> {
-    text.parse()
-}
-
 /// Entry point of the `playground` program.
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
@@ -131,7 +129,7 @@ pub fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("the operating system gives a process its threads");
     match runtime.block_on(run(cli)) {
-        Ok(code) => code,
+        Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // The terminal may be gone by now.
             let _ = writeln!(std::io::stderr(), "playground: {}", chain(error.as_ref()));
@@ -154,7 +152,7 @@ fn interrupted(error: &(dyn std::error::Error + 'static)) -> Option<Interrupt> {
     }
 }
 
-async fn run(cli: Cli) -> Result<ExitCode, Box<dyn std::error::Error>> {
+async fn run(cli: Cli) -> Result<(), Box<dyn std::error::Error>> {
     let open = || Playground::open(&cli.dir);
     match cli.command {
         Command::Up { nodes, names, netns, subnets, real_time } => {
@@ -169,11 +167,11 @@ async fn run(cli: Cli) -> Result<ExitCode, Box<dyn std::error::Error>> {
                     playground.down().await?;
                     return Err(Error::Interrupted(signal).into());
                 }
-                () = print_status(&playground) => {}
+                () = report::print(&playground) => {}
             }
         }
-        Command::Exec { node, command } => return exec(open()?.node(&node)?, &command).map_err(Into::into),
-        Command::Status => print_status(&open()?).await,
+        Command::Exec { node, command } => return Err(exec(open()?.node(&node)?, &command).into()),
+        Command::Status => report::print(&open()?).await,
         Command::Kill { node, daemon } => open()?.node(&node)?.kill(daemon.as_deref()).await?,
         Command::Start { node } => open()?.node(&node)?.start().await?,
         Command::Stop { node } => open()?.node(&node)?.stop().await?,
@@ -192,22 +190,12 @@ async fn run(cli: Cli) -> Result<ExitCode, Box<dyn std::error::Error>> {
         }
         Command::Man => clap_mangen::Man::new(Cli::command()).render(&mut std::io::stdout())?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-/// Becomes the command.
-fn exec(node: &crate::Node, command: &[String]) -> Result<ExitCode, Error> {
+/// Becomes the command, and returns only if that fails.
+fn exec(node: &crate::Node, command: &[String]) -> Error {
     let (program, arguments) = command.split_first().expect("clap wants at least one word");
     let source = node.command(program).args(arguments).exec();
-    Err(Error::Program { program: program.clone(), hint: "it is not in PATH or not executable", source })
-}
-
-async fn print_status(playground: &Playground) {
-    println!("{:<6} {:<16} {:<11} {:>8}  DAEMONS", "NODE", "ADDRESS", "VOTES", "VERSION");
-    for node in report(playground).await {
-        let daemons: Vec<String> = node.running.iter().map(|(name, pid)| format!("{name}({pid})")).collect();
-        let daemons = if daemons.is_empty() { "none".to_owned() } else { daemons.join(" ") };
-        let version = node.version.map_or_else(|| "-".to_owned(), |version| version.to_string());
-        println!("{:<6} {:<16} {:<11} {version:>8}  {daemons}", node.name, node.address, node.votes);
-    }
+    Error::Program { program: program.clone(), hint: "it is not in PATH or not executable", source }
 }

@@ -13,40 +13,22 @@ use crate::{Node, Playground};
 /// How long a node may take to say how it is.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// A node as `playground status` shows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeReport {
-    /// Its name.
-    pub name: String,
-    /// Its address.
-    pub address: String,
-    /// The daemons that run, with their process ids.
-    pub running: Vec<(&'static str, i32)>,
-    /// `quorate`, `blocked`, `no cluster`, or `-` if nobody answers.
-    pub votes: &'static str,
-    /// Version of its replica; `None` if nobody answers.
-    pub version: Option<u64>,
-}
-
-/// Looks at all nodes.
-pub async fn report(playground: &Playground) -> Vec<NodeReport> {
-    let mut reports = Vec::new();
+/// Prints a line for each node. A value is `-` if nobody answers.
+pub(crate) async fn print(playground: &Playground) {
+    println!("{:<6} {:<16} {:<11} {:>8}  DAEMONS", "NODE", "ADDRESS", "VOTES", "VERSION");
     for node in playground.nodes() {
-        reports.push(report_node(node).await);
+        let (name, address, daemons) = (node.name(), node.address().to_string(), daemons(node));
+        let votes = votes(node).await;
+        let version = version(node).await.map_or_else(|| "-".to_owned(), |version| version.to_string());
+        println!("{name:<6} {address:<16} {votes:<11} {version:>8}  {daemons}");
     }
-    reports
 }
 
-async fn report_node(node: &Node) -> NodeReport {
+/// The daemons that run, with their process ids.
+fn daemons(node: &Node) -> String {
     let names = quorate_node::DAEMONS.into_iter().chain([quorate_node::NAME]);
-    let running: Vec<_> = names.filter_map(|name| Some((name, node.pid(name)?))).collect();
-    NodeReport {
-        name: node.name().to_owned(),
-        address: node.address().to_string(),
-        votes: votes(node).await,
-        version: version(node).await,
-        running,
-    }
+    let running: Vec<_> = names.filter_map(|name| Some(format!("{name}({})", node.pid(name)?))).collect();
+    if running.is_empty() { "none".to_owned() } else { running.join(" ") }
 }
 
 async fn votes(node: &Node) -> &'static str {

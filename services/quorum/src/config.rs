@@ -60,36 +60,32 @@ fn tie_breaker(rule: &corosync_conf::TieBreaker) -> quorum_core::TieBreaker {
 }
 
 impl Role {
+    /// The cluster, if this node is in one.
+    pub(crate) fn membership(&self) -> Option<&Cluster> {
+        match self {
+            Self::Node(cluster) => Some(cluster),
+            Self::NoCluster | Self::NotListed => None,
+        }
+    }
+
     /// `totem.config_version`; 0 if in no cluster.
     pub(crate) fn config_version(&self) -> u64 {
-        match self {
-            Self::Node(cluster) => cluster.conf.totem.config_version,
-            Self::NoCluster | Self::NotListed => 0,
-        }
+        self.membership().map_or(0, |cluster| cluster.conf.totem.config_version)
     }
 
     /// Name of the cluster, if this node is in one.
     pub(crate) fn cluster(&self) -> Option<&str> {
-        match self {
-            Self::Node(cluster) => Some(&cluster.conf.totem.cluster_name),
-            Self::NoCluster | Self::NotListed => None,
-        }
+        Some(&self.membership()?.conf.totem.cluster_name)
     }
 
     /// The expected votes of corosync.conf; 0 if in no cluster.
     pub(crate) fn expected_votes(&self) -> u32 {
-        match self {
-            Self::Node(cluster) => cluster.conf.expected_votes(),
-            Self::NoCluster | Self::NotListed => 0,
-        }
+        self.membership().map_or(0, |cluster| cluster.conf.expected_votes())
     }
 
     /// This node's id, if it is in a cluster.
     pub(crate) fn node_id(&self) -> Option<NodeId> {
-        match self {
-            Self::Node(cluster) => Some(cluster.me),
-            Self::NoCluster | Self::NotListed => None,
-        }
+        self.membership().map(|cluster| cluster.me)
     }
 }
 
@@ -138,10 +134,8 @@ pub(crate) fn load(daemon: &Daemon) -> Result<Role, ConfigError> {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Role::NoCluster),
         Err(source) => return Err(ConfigError::Read { path, source }),
     };
-    let conf = match ClusterConf::parse(&text) {
-        Ok(conf) => conf,
-        Err(errors) => return Err(ConfigError::Malformed { path, errors }),
-    };
+    let conf =
+        ClusterConf::parse(&text).map_err(|errors| ConfigError::Malformed { path: path.clone(), errors })?;
     for warning in &conf.warnings {
         tracing::warn!(path = %path.display(), %warning, "corosync.conf");
     }

@@ -592,10 +592,7 @@ const fn state_for_device(state: NodeState) -> qdevice_core::NodeState {
 }
 
 fn engine_of(role: &Role, tracked: Option<u32>) -> Option<Votequorum> {
-    match role {
-        Role::Node(cluster) => Some(Votequorum::new(cluster.me, cluster.quorum_config(), tracked)),
-        Role::NoCluster | Role::NotListed => None,
-    }
+    role.membership().map(|cluster| Votequorum::new(cluster.me, cluster.quorum_config(), tracked))
 }
 
 async fn until(deadline: Option<Instant>) {

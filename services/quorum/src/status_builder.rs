@@ -64,10 +64,7 @@ impl StatusBuilder {
         count: Option<&Count>,
         now: SystemTime,
     ) -> QuorumStatus {
-        let cluster = match role {
-            Role::Node(cluster) => Some(cluster.as_ref()),
-            Role::NoCluster | Role::NotListed => None,
-        };
+        let cluster = role.membership();
         let present = *ring == Ring::Synchronised && cluster.is_some();
         let mut status = match count {
             Some(count) => self.counted(count, present, now),

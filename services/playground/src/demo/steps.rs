@@ -188,9 +188,7 @@ async fn lose_one(hp1: &Node, hp2: &Node, hp3: &Node, writer: &mut Writer) -> Re
     }
     step.put(hp2, "demo/note", "two of three still write").await?;
     step.run(hp1, &["cfg", "get", "demo/note", "--linearizable"]).await?;
-    let (before, _) = writer.record().counts();
-    let more = before + OUTCOMES;
-    writer.until("more acknowledged files", SETTLE, |record| record.acknowledged.len() >= more).await?;
+    writer.until_more("more acknowledged files", SETTLE, OUTCOMES).await?;
     Ok(())
 }
 
@@ -232,9 +230,7 @@ async fn come_back(
     let status = step.run(hp1, &["status"]).await?;
     step.check(&status, "Nodes", "3")?;
     step.check(&status, "Quorate", "Yes")?;
-    let (before, _) = writer.record().counts();
-    let more = before + OUTCOMES;
-    writer.until("acknowledged files again", SETTLE, |record| record.acknowledged.len() >= more).await?;
+    writer.until_more("acknowledged files again", SETTLE, OUTCOMES).await?;
     let record = writer.stop().await;
     println!(
         "\nbackground writes: {} acknowledged, {} rejected, {} with unknown outcome; maximum latency {} ms",

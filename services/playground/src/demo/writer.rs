@@ -28,13 +28,6 @@ pub(super) struct Record {
     pub(super) longest_pause: Duration,
 }
 
-impl Record {
-    /// How many files were acknowledged, and how many writes were refused.
-    pub(super) fn counts(&self) -> (usize, usize) {
-        (self.acknowledged.len(), self.refused)
-    }
-}
-
 /// The writer, at work.
 pub(super) struct Writer {
     /// Stops it, also when the demo ends early.
@@ -67,9 +60,15 @@ impl Writer {
         if is_seen { Ok(()) } else { Err(Error::Timeout { what: what.to_owned(), within }) }
     }
 
-    /// What became of the writes so far.
-    pub(super) fn record(&self) -> Record {
-        self.record.borrow().clone()
+    /// Waits until `count` more files are acknowledged than now.
+    pub(super) async fn until_more(
+        &mut self,
+        what: &str,
+        within: Duration,
+        count: usize,
+    ) -> Result<(), Error> {
+        let wanted = self.record.borrow().acknowledged.len() + count;
+        self.until(what, within, |record| record.acknowledged.len() >= wanted).await
     }
 
     /// Stops, and says what became of all writes.
