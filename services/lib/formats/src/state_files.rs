@@ -50,7 +50,7 @@ pub static ALL: &[StateFile] = &[
     // Locks and leases belong to their current holders.
     file(paths::LOCKS, Daemon, Skipped, "locks"),
     file(paths::LEASES, Daemon, Skipped, "guest leases"),
-    file(paths::MIGRATIONS, Daemon, Restored, "migration records"),
+    file(paths::MIGRATIONS, Daemon, Restored, "migration records, and their archive `migrations/left`"),
     // An old record would remove locks and reserve names.
     file(paths::OPERATIONS, Daemon, Skipped, "unfinished guest operations"),
     // An old record would let HA start a guest on an outdated replica.
@@ -60,7 +60,7 @@ pub static ALL: &[StateFile] = &[
         jobs::record::DIRECTORY,
         Daemon,
         Skipped,
-        "state of the backup jobs; when each VMID was last reused",
+        "state of the backup jobs; in `priv/quorate/jobs/created`, when each VMID was last given to a new guest",
     ),
     // An old record would update and reboot nodes.
     file("priv/quorate/update.json", Daemon, Skipped, "state of the rolling update"),
