@@ -32,7 +32,6 @@ mod pools;
 pub mod rpc;
 mod state;
 pub mod task;
-#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod tools;
 mod write;
