@@ -29,7 +29,8 @@ class Archive:
     is_vm: bool
     contents: dict[str, Content]
     is_template: bool
-    unused: list[Content]
+    # The contents of the unused volumes, by their IDs.
+    unused: dict[str, Content]
     digest: str = ""
 
     def restore(self, path: Path, vmid: int) -> str:
@@ -258,11 +259,9 @@ class Chooser:
         command = self.simple("template", "", change)
         return replace(command, repair=("template: 1", command.line))
 
-    def backup(self) -> Command | None:
-        # Each restore over the guest adds the archive's unused volumes to those that it has.
-        if len(self.guest.unused) > 4:
-            return None
-        unused = [volume.content for volume in self.guest.unused]
+    def backup(self) -> Command:
+        contents = {str(volume): volume.content for volume in self.guest.unused}
+        unused = {volume: contents[text] for _, volume, text in self.cluster.unused[self.vmid]}
         # These VMs have no system that could shut down.
         can_stop = not (self.guest.is_vm and self.guest.is_running)
         mode = self.rng.choice(["snapshot", "suspend"] + ["stop"] * can_stop)
@@ -284,9 +283,17 @@ class Chooser:
             return None
         disks = {key: Volume(self.storage, content) for key, content in archive.contents.items()}
         guest = Guest(archive.is_vm, self.guest.node, disks, is_template=archive.is_template)
-        guest.unused = [Volume(self.storage, content) for content in archive.unused]
+        unused = {volume: Volume(self.storage, content) for volume, content in archive.unused.items()}
+        present = {volume for _, volume, _ in self.cluster.unused[self.vmid]}
+        # Those that are still there are skipped only if the archive is this guest's, which the model does not know.
+        other = replace(guest, unused=list(unused.values()))
+        guest.unused = [copy for volume, copy in unused.items() if volume not in present]
         line = f"{archive.restore(path, self.vmid)} --force --storage {self.storage}"
-        return Command(line, [lambda world: world.overwrite(self.vmid, guest)], (BASE_IMAGE,))
+        effects: list[Effect] = [
+            lambda world: world.overwrite(self.vmid, guest),
+            lambda world: world.overwrite(self.vmid, other),
+        ]
+        return Command(line, effects, (BASE_IMAGE,))
 
     def migrate(self) -> Command | None:
         others = [node for node in self.cluster.nodes if node != self.guest.node]

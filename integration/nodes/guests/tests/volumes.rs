@@ -119,12 +119,9 @@ async fn backup_restore_clone_migration_and_destroy_handle_every_volume(lab: &La
     let archive = archive(&node.root().as_path().join("var/lib/vz/dump"));
     run_ok(node, "qmrestore", &[&archive, "100", "--force"]).await;
     assert!(fs::read(file_of(node, "100", "virtio0").await).expect("the restored disk") == content);
-    // The archive's unused disk comes first. A restore deletes no unused disk of the VM that it overwrites.
-    let restored =
-        [("efidisk0", 1), ("tpmstate0", 2), ("unused0", 5), ("unused1", 5), ("unused2", 3), ("unused3", 4)];
+    let restored = [("efidisk0", 1), ("tpmstate0", 2), ("unused0", 5), ("unused1", 3), ("unused2", 4)];
     assert_filled(node, "100", &restored).await;
-    assert_eq!(setting(node, "100", "unused1").await, "local:100/unused0.raw");
-    assert_eq!(setting(node, "100", "unused2").await, "local:100/virtio1.raw,backup=0");
+    assert_eq!(setting(node, "100", "unused1").await, "local:100/virtio1.raw,backup=0");
     assert!(!image(node, "100/efidisk0.raw").exists(), "a replaced disk is deleted");
     assert!(done(node, &["config", "100"]).await.contains(",version=v2.0"));
 

@@ -158,6 +158,8 @@ async fn unused_container_volumes(node: &Node) {
     let log =
         sh(node, "pct start 210; vzdump 210 --stdout 2>log | pct restore 211 -; pct stop 210; cat log").await;
     assert!(log.contains("WARN: unused1 (local:210/vm-210-disk-2.raw) is not included"), "{log}");
+    sh(node, "vzdump 211 --stdout >211.tar; pct restore 211 - --force <211.tar").await;
+    assert_eq!(sh(node, "pct config 211 | grep unused").await, "unused0: local:211/vm-211-disk-1.raw\n");
     // The second generation shows that the first restore has left nothing in the way.
     sh(node, "vzdump 211 --stdout | pct restore 212 -").await;
     assert_eq!(sh(node, "pct config 212 | grep unused").await, "unused0: local:212/vm-212-disk-1.raw\n");
@@ -169,6 +171,14 @@ async fn unused_container_volumes(node: &Node) {
     )
     .await;
     assert!(!sh(node, "pct config 213").await.contains("unused"));
+
+    // The volume of a privileged container has files that an unprivileged one cannot read.
+    containers::create(node, "214", &["--unprivileged", "0", "--mp0", "local:0.008,mp=/data"]).await;
+    sh(node, "pct start 214; pct exec 214 -- /bin/busybox sh -c 'umask 77; echo >/data/file'; pct stop 214")
+        .await;
+    sh(node, "pct set 214 --delete mp0; vzdump 213 --stdout | pct restore 214 - --force").await;
+    let log = sh(node, "vzdump 214 --stdout 2>&1 >214.tar").await;
+    assert!(log.contains("WARN: unused0") && log.contains("users outside the container"), "{log}");
 }
 
 async fn hooks(node: &Node) {

@@ -218,6 +218,12 @@ impl ArchivedConfig {
         }
     }
 
+    /// The settings, which still name the original volumes.
+    #[must_use]
+    pub const fn config(&self) -> &VmConfig {
+        &self.config
+    }
+
     /// The guest's name, if it has one.
     #[must_use]
     pub fn name(&self) -> Option<&str> {

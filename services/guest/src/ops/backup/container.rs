@@ -122,7 +122,7 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
     relay::run(produce, store).await
 }
 
-/// Locates an unused volume, and checks that it can be mounted. Its line gets the size that a restore needs.
+/// Locates an unused volume, and checks that it can be read. Its line gets the size that a restore needs.
 async fn locate_unused(guests: &Guests, vmid: Vmid, disk: &Disk, ids: IdMap) -> Result<Located, Error> {
     let found = guests.volumes.volume(&disk.volume).await?;
     // A ZFS file system without a quota has no size.
@@ -130,7 +130,8 @@ async fn locate_unused(guests: &Guests, vmid: Vmid, disk: &Disk, ids: IdMap) -> 
         if found.virtual_bytes > 0 { found.virtual_bytes } else { 2 * found.allocated_bytes + (1 << 30) };
     let mount = Mount::parse(&disk.key, &format!("{},backup=1", disk.volume))?.on(disk.volume.clone(), bytes);
     let mut located = guests.containers.locate_mounts(vmid, vec![mount]).await?;
-    stage::with_mounted(&guests.storages, vmid, &located, ids, |_| Ok::<(), Error>(())).await?;
+    let check = move |stage: &stage::Stage| tar::check_unused_readable(stage).map_err(Error::copy(vmid));
+    stage::with_mounted(&guests.storages, vmid, &located, ids, check).await?;
     Ok(located.remove(0))
 }
 

@@ -152,12 +152,15 @@ pub(crate) fn extract(
     command.args(["--extract", "--preserve-permissions", "--block-number"]).args(packed);
     command.env("LANGUAGE", "C").stdout(File::create(stage.directory.join(END)).map_err(CopyError::Archive)?);
     // The first pattern spares the directory of the unused volumes.
-    command.arg(if add_unused(stage, &stage.root())? {
-        "--exclude=./dev/[!.]*"
-    } else {
-        "--exclude=./dev/*"
-    });
+    let has_unused = add_unused(stage, &stage.root())?;
+    command.arg(if has_unused { "--exclude=./dev/[!.]*" } else { "--exclude=./dev/*" });
     exclude(&mut command, stage, &NOT_EXTRACTED);
+    // The files of an unused volume that is not restored would end up in the root volume.
+    for key in (0..=u8::MAX).filter(|_| has_unused).map(|number| format!("unused{number}")) {
+        if stage.mounts.iter().all(|mount| mount.key != key) {
+            command.arg(format!("--exclude=./{UNUSED_DIRECTORY}/{key}"));
+        }
+    }
     let mut child = spawn(command.current_dir(stage.root()).stdin(Stdio::piped()))?;
     let copied = match pump(archive, &mut child.stdin.take().expect("it is piped"), throttle) {
         // tar has exited, and its status tells why.
@@ -221,14 +224,33 @@ fn add_unused(stage: &Stage, top: &Path) -> Result<bool, CopyError> {
     stage.add_unused(top).map_err(|why| CopyError::Archive(io::Error::other(why)))
 }
 
+/// Fails if the container's root user cannot read a file of the unused volumes, which happens if they have another ID map.
+pub(crate) fn check_unused_readable(stage: &Stage) -> Result<(), CopyError> {
+    add_unused(stage, &stage.directory)?;
+    let skipped = ["find", UNUSED_DIRECTORY, "-name", "lost+found", "-prune", "-o", "-type", "l", "-o"];
+    let mut find = as_its_root(stage, &skipped).map_err(CopyError::Archive)?;
+    find.args(["!", "-readable", "-print", "-quit"]).current_dir(&stage.directory).stdout(Stdio::piped());
+    let found = find.output().map_err(CopyError::Archive)?;
+    match found.status.success() && found.stdout.is_empty() {
+        true => Ok(()),
+        false => Err(CopyError::Archive(io::Error::other(
+            "some of its files belong to users outside the container",
+        ))),
+    }
+}
+
 fn tar(stage: &Stage) -> io::Result<Command> {
+    as_its_root(stage, &COMMON)
+}
+
+fn as_its_root(stage: &Stage, program: &[&str]) -> io::Result<Command> {
     let mut words: Vec<&str> = Vec::new();
     if !stage.ids.ranges.is_empty() {
         words.push("lxc-usernsexec");
         words.extend(stage.ids.ranges.iter().flat_map(|range| ["-m", range.as_str()]));
         words.push("--");
     }
-    words.extend(COMMON);
+    words.extend(program);
     let mut command = Command::new(words[0]);
     command.args(&words[1..]).stdin(Stdio::null()).stdout(Stdio::null());
     command.stderr(File::create(stage.directory.join(LOG))?);

@@ -108,7 +108,11 @@ pub(super) async fn unpack(
     archive: Archive,
 ) -> Result<Unpacked, Error> {
     let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
-    let Archive { archived, mut config, unused, rules, content, is_copy } = archive;
+    let Archive { archived, mut config, mut unused, rules, content, is_copy } = archive;
+    let mut with_unused = archived.clone();
+    unused.iter().for_each(|(key, line)| with_unused.set(key, line));
+    let present = restorer.still_unused(reservation.old.as_ref(), &with_unused).await;
+    unused.retain(|(key, _)| !present.contains(key));
     let located = allocate_restored(guests, task, reservation, request, &mut config, unused).await?;
     // Now that its volumes are its own, and before anything is extracted.
     access.check_container_clone(vmid, &config)?;

@@ -186,6 +186,29 @@ pub(crate) fn container_request(request: RestoreContainerRequest) -> RestoreRequ
 }
 
 impl Restorer<'_> {
+    /// The keys of the archive's unused volumes that the overwritten guest still has. A restore deletes no unused volume, so
+    /// restoring these would duplicate them.
+    async fn still_unused(&self, old: Option<&VmConfig>, archived: &VmConfig) -> BTreeSet<String> {
+        let mut keys = BTreeSet::new();
+        let Some(old) =
+            old.filter(|_| self.is_own_archive || retention::is_same_guest(self.vmid, old, archived))
+        else {
+            return keys;
+        };
+        let unused = |config| references::active(config).into_iter().filter(Reference::is_unused);
+        for one in unused(archived).filter(|one| unused(old).any(|present| present.text == one.text)) {
+            if let Some(volume) = one.volume()
+                && self.guests.volumes.volume(volume).await.is_ok()
+            {
+                self.task
+                    .progress
+                    .log(format!("{one} still exists, and is kept instead of the archive's copy"));
+                keys.insert(one.key);
+            }
+        }
+        keys
+    }
+
     /// Reserves the VMID, unpacks the archive and commits.
     async fn replace(&self, kind: GuestKind, archive: Archive) -> Result<(), Error> {
         let Self { guests, task, request, vmid, .. } = *self;

@@ -89,7 +89,9 @@ pub(super) async fn unpack(
     archive: Archive,
 ) -> Result<Unpacked, Error> {
     let Restorer { guests, task, request, vmid, path, .. } = *restorer;
-    let Archive { reader, archived } = archive;
+    let Archive { reader, mut archived } = archive;
+    let present = restorer.still_unused(reservation.old.as_ref(), archived.config()).await;
+    archived.retain_disks(|disk| !present.contains(&disk.key));
     let rules = reader.header.file(FIREWALL).map(<[u8]>::to_vec);
     let keys: BTreeSet<String> = archived.disks.iter().map(|disk| disk.key.clone()).collect();
     let replaced = replaced_volumes(guests, vmid, reservation.old.as_ref(), &keys).await?;
