@@ -56,9 +56,9 @@ impl Current {
         }
     }
 
-    fn has_secret(&self, path: &ConfigPath) -> bool {
+    fn may_have_secret(&self, path: &ConfigPath) -> bool {
         let masked = self.file.as_ref().map(|(_, _, content)| secrets::masked(path.as_str(), content));
-        matches!(masked, Some(Cow::Owned(_)))
+        !matches!(masked, Some(Cow::Borrowed(_)))
     }
 }
 
@@ -189,9 +189,12 @@ fn authorize_session(
     current: &impl Fn(&ConfigPath) -> Current,
 ) -> Result<Operation, Error> {
     match &operation {
-        // The result would confirm a guess of the secret.
-        Operation::Check { path, expect: Expect::Digest(_) } if current(path).has_secret(path) => {
-            return Err(denied(path, "it has a masked secret, so check its version instead of its SHA-256"));
+        // The result would confirm a guess of the secret. A missing file counts too: the transaction may rename another one to it.
+        Operation::Check { path, expect: Expect::Digest(_) } if current(path).may_have_secret(path) => {
+            return Err(denied(
+                path,
+                "it is missing or has a masked secret, so check its version instead of its SHA-256",
+            ));
         }
         Operation::Check { .. } => {}
         Operation::Put { path, expect, content } => {

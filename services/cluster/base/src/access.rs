@@ -73,14 +73,18 @@ impl NodeAccess {
         nodes::gateway_address(&self.store, name).await
     }
 
-    /// Connects to a member's gateway with this node's certificate.
+    /// Connects to a member's gateway with this node's certificate, and accepts any key that the CA has certified. This serves
+    /// the checks and repairs that run while this node's replica may be too old to have the member's present key.
     ///
     /// # Errors
     /// The cause, as text.
     pub async fn connect(&self, member: &Node) -> Result<DaemonChannel, String> {
+        self.dial(member, None).await
+    }
+
+    async fn dial(&self, member: &Node, certificate: Option<String>) -> Result<DaemonChannel, String> {
         let published = self.gateway_of(member.name.as_str()).await;
         let link = member.addresses.values().next().map(String::as_str);
-        let certificate = nodes::certificate(&self.store, member.name.as_str()).await;
         peer::connect_to_member(&self.identity.current(), published, link, certificate, self.dial_timeout)
             .await
     }
@@ -110,7 +114,7 @@ impl NodeAccess {
             let message = format!("the cluster has no node '{name}'; 'pvecm nodes' lists its nodes");
             Error::new(Code::NotFound, Reason::NodeUnknown, message).with("node", name)
         })?;
-        self.connect(member).await.map_err(|why| {
+        self.dial(member, nodes::certificate(&self.store, name).await).await.map_err(|why| {
             let message = format!("node '{name}' cannot be reached: {why}");
             Error::new(Code::Unavailable, Reason::NodeUnreachable, message).with("node", name)
         })

@@ -64,7 +64,9 @@ impl From<reqwest::Error> for Error {
                 "the server's certificate is not trusted; add its CA with update-ca-certificates".to_owned(),
             ),
             Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
-                Self::Tls("the server's certificate is for another host name".to_owned())
+                Self::Tls(
+                    "the server's certificate is for another host name, or lacks a subjectAltName".to_owned(),
+                )
             }
             Some(_) if error.is_connect() => Self::Tls(cause.to_string()),
             _ if error.is_connect() => Self::Connect(cause.to_string()),

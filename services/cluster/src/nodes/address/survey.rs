@@ -140,10 +140,8 @@ async fn query(node: &LocalNode, member: &Node, moves: &[Move]) -> Result<(Membe
 async fn query_at(node: &LocalNode, name: &str, address: String) -> Result<(Member, ConfCopy)> {
     let unavailable = |why: String| Error::without_reason(Code::Unavailable, why);
     let identity = node.identity.current();
-    let certificate = quorate_pki::nodes::certificate(&node.store, name).await;
     let channel =
-        peer::connect_to_member(&identity, Some(address.clone()), None, certificate, node.timeouts.dial)
-            .await;
+        peer::connect_to_member(&identity, Some(address.clone()), None, None, node.timeouts.dial).await;
     let channel = channel.map_err(unavailable)?;
     let mut client = NodeServiceClient::new(channel.clone());
     let response = client.get_conf(deadline(GetConfRequest {}, GET_TIMEOUT)).await?.into_inner();
