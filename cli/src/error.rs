@@ -4,7 +4,7 @@
 //! happens before a daemon answers is worded here.
 
 use std::{
-    fmt, io,
+    io,
     net::SocketAddr,
     path::{Path, PathBuf},
 };
@@ -14,7 +14,7 @@ use quorate_types::Reason;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::output::printable_lines;
+use crate::exit::Exit;
 
 /// What can be done about a node without a ring.
 const NEXT_NO_RING: &str = "next: if this persists, fix the cause; the daemons recover without a restart";
@@ -26,7 +26,7 @@ const UNKNOWN_OUTCOME: &str = "the outcome is unknown: the change may have been 
 pub(crate) enum Error {
     /// The command has printed its result, which calls for this exit status. Nothing more is printed.
     #[error("the command has ended with status {}", .0.code())]
-    Reported(crate::exit::Exit),
+    Reported(Exit),
     /// The arguments contradict each other or the formats; one sentence per bad parameter.
     #[error("invalid parameters; nothing was changed")]
     Parameters(Vec<String>),
@@ -157,6 +157,16 @@ pub(crate) enum Error {
     /// The process cannot be set up.
     #[error("cannot initialize the command")]
     Start(#[source] Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl Exit {
+    /// Ends a command that has printed its result with this status, unless that result `is_good`.
+    ///
+    /// # Errors
+    /// [`Error::Reported`].
+    pub(crate) const fn unless(self, is_good: bool) -> Result<(), Error> {
+        if is_good { Ok(()) } else { Err(Error::Reported(self)) }
+    }
 }
 
 impl From<Status> for Error {
@@ -366,13 +376,6 @@ impl Report {
             details.push("next: upgrade the node, whose daemons are older than this command".into());
         }
         Self { reason, message: message.to_owned(), details }
-    }
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error[{}]: {}", self.reason, printable_lines(&self.message))?;
-        self.details.iter().try_for_each(|detail| write!(f, "\n  {}", printable_lines(detail)))
     }
 }
 

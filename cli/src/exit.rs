@@ -6,8 +6,6 @@
 
 use std::process::ExitCode;
 
-use crate::error::Error;
-
 /// How a command ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
@@ -26,14 +24,6 @@ pub(crate) enum Exit {
 }
 
 impl Exit {
-    /// Ends a command that has printed its result with this status, unless that result `is_good`.
-    ///
-    /// # Errors
-    /// [`Error::Reported`].
-    pub(crate) const fn unless(self, is_good: bool) -> Result<(), Error> {
-        if is_good { Ok(()) } else { Err(Error::Reported(self)) }
-    }
-
     /// The number that the calling process sees.
     pub(crate) const fn code(self) -> u8 {
         match self {

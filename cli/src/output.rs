@@ -7,12 +7,13 @@
 
 use std::{
     borrow::Cow,
+    fmt,
     io::{self, IsTerminal as _, Write},
 };
 
 use serde::Serialize;
 
-use crate::error::Error;
+use crate::error::{Error, Report};
 
 /// What the answer should look like.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -101,6 +102,13 @@ impl<'a> Output<'a> {
     pub(crate) fn raw(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.out.write_all(bytes)?;
         Ok(self.out.flush()?)
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "error[{}]: {}", self.reason, printable_lines(&self.message))?;
+        self.details.iter().try_for_each(|detail| write!(f, "\n  {}", printable_lines(detail)))
     }
 }
 
