@@ -180,7 +180,7 @@ pub async fn launch<F: Future<Output = Result<(), Error>>>(
         };
         // This task keeps it until the container has its guard.
         let new_guard = |epoch| MountGuard::new(&node.root, (vmid, &directory), epoch, shared, is_at_risk);
-        let mount_guard = guard_epoch.map(new_guard).transpose()?.map(Arc::new);
+        let mount_guard = guard_epoch.map(new_guard).map(Arc::new);
         let entered = stage::enter(storages, vmid, &located, lockings, ids, mount_guard.clone(), work);
         match guard_epoch {
             Some(epoch) => guard::start_guarded(node, vmid, &run_state, epoch, entered).await,

@@ -9,6 +9,7 @@
 use std::{
     fs::File,
     path::{Path, PathBuf},
+    sync::OnceLock,
     time::Duration,
 };
 
@@ -33,8 +34,10 @@ pub(crate) struct MountGuard {
     directory: PathBuf,
     /// The keys of the volumes that get multiple mount protection.
     shared: Vec<String>,
-    /// Set if the start relies on the watchdog, or on an exemption that had may replace by the watchdog at any time.
-    announcement: Option<File>,
+    /// The start relies on the watchdog, or on an exemption that had may replace by the watchdog at any time.
+    is_at_risk: bool,
+    /// It is made only before the first mount, so that an image that hangs while it is opened does not reset the host.
+    announcement: OnceLock<File>,
 }
 
 impl MountGuard {
@@ -45,19 +48,25 @@ impl MountGuard {
         epoch: u64,
         shared: Vec<String>,
         is_at_risk: bool,
-    ) -> Result<Self, Error> {
-        let path = RuntimeFiles(directory).guard_epoch();
-        let announce = || {
-            AtomicWrite::new().no_sync().write(&path, epoch.to_string())?;
-            write_back::announce(directory)
-        };
-        let announcement = is_at_risk.then(announce).transpose().map_err(Error::file(&path))?;
-        Ok(Self { root: root.clone(), vmid, epoch, directory: directory.to_owned(), shared, announcement })
+    ) -> Self {
+        let (root, directory) = (root.clone(), directory.to_owned());
+        Self { root, vmid, epoch, directory, shared, is_at_risk, announcement: OnceLock::new() }
+    }
+
+    fn announce(&self) -> Result<(), Error> {
+        if self.is_at_risk && self.announcement.get().is_none() {
+            let path = RuntimeFiles(&self.directory).guard_epoch();
+            AtomicWrite::new().no_sync().write(&path, self.epoch.to_string()).map_err(Error::file(&path))?;
+            let file = write_back::announce(&self.directory).map_err(Error::file(&path))?;
+            self.announcement.get_or_init(|| file);
+        }
+        Ok(())
     }
 
     /// Prepares the mount of a file system from this device or directory. The previous mount may have outlasted the lease.
     pub(crate) fn before_mount(&self, one: &Located, source: &Path) -> Result<(), Error> {
-        if self.announcement.is_some() && one.is_exclusive() && !one.is_subvolume() {
+        self.announce()?;
+        if self.is_at_risk && one.is_exclusive() && !one.is_subvolume() {
             Volumes::add(&self.directory, source).map_err(Error::file(source))?;
         }
         if self.shared.contains(&one.mount.key) {
@@ -85,14 +94,14 @@ impl MountGuard {
         tokio::runtime::Handle::current().block_on(async {
             tokio::select! {
                 result = mount.run() => Ok(result),
-                error = lease_ends, if self.announcement.is_some() => Err(error),
+                error = lease_ends, if self.is_at_risk => Err(error),
             }
         })
     }
 
     /// Lets a program hold the announcement for as long as it exists, even if it hangs in the kernel after a kill.
     fn announced(&self, mut program: Program) -> Result<Program, Error> {
-        if let Some(announcement) = &self.announcement {
+        if let Some(announcement) = self.announcement.get() {
             program.command().stdin(announcement.try_clone().map_err(Error::file(&self.directory))?);
         }
         Ok(program.deadline(NO_DEADLINE))
@@ -140,7 +149,7 @@ mod tests {
         let root = Root::new(root);
         let directory = root.run_dir().join("guests/100");
         fs::create_dir_all(&directory).unwrap();
-        MountGuard::new(&root, (vmid(), &directory), 1, vec!["rootfs".to_owned()], is_at_risk).unwrap()
+        MountGuard::new(&root, (vmid(), &directory), 1, vec!["rootfs".to_owned()], is_at_risk)
     }
 
     #[test]
@@ -161,6 +170,8 @@ mod tests {
             let root = tempfile::tempdir().unwrap();
             let guard = guard_in(root.path(), is_at_risk);
             let (directory, tool) = (guard.directory.clone(), Program::new("sleep", "coreutils").arg("600"));
+            assert!(!is_mounting(vmid(), &directory), "nothing is written while the images are opened");
+            guard.announce().unwrap();
             let mut tool =
                 guard.announced(tool).unwrap().into_command().stdout(Stdio::null()).spawn().unwrap();
             drop(guard);

@@ -239,6 +239,8 @@ impl<'a> Admitted<'a> {
     }
 
     fn access(&self) -> WriteAccess {
+        let intent = self.request.intent;
+        assert!(intent.needs_quorum(), "{intent:?} is admitted without the checks that a write needs");
         write_access(self.guests(), self.guest_lock().clone())
     }
 }

@@ -100,9 +100,8 @@ pub(crate) async fn stop_for_destroy(
     purge: bool,
 ) -> Result<(), Error> {
     let config = guests.load_latest_config(vmid).await?.config;
-    if config.flag("protection") {
-        return Err(RegistryError::Protected(vmid.get()).into());
-    }
+    // The stop that follows checks the config lock.
+    crate::admit::check_config(vmid, &config, Intent::Destroy, caller.skipping_lock())?;
     if !purge {
         check_not_ha_resource(guests, vmid).await?;
     }
