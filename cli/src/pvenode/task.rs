@@ -231,7 +231,8 @@ impl List {
                     [task.upid.as_str(), &task.r#type, &task.id, &task.user, &start, &end, result(task)];
                 cells.map(|cell| printable(cell).into_owned()).to_vec()
             };
-            tabulate(&["UPID", "TYPE", "ID", "USER", "START", "END", "STATUS"], all.iter().map(row))
+            let header = ["UPID", "TYPE", "ID", "USER", "START", "END", "STATUS"];
+            tabulate(&header, all.iter().map(row))
         })
     }
 }
