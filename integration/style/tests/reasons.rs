@@ -64,7 +64,7 @@ fn code_lines(source: &str) -> impl Iterator<Item = (usize, &str)> {
 
 /// The reasons that a line spells as string literals. One word in a table header or in `--help` is not a reason.
 fn literals(line: &str) -> Vec<Reason> {
-    let is_label = ["value_name", "header", "tabulate("].iter().any(|word| line.contains(word));
+    let is_label = line.contains("value_name") || line.contains("header");
     let reasons = line.split('"').skip(1).step_by(2).filter_map(Reason::from_code);
     reasons.filter(|reason| !is_label || reason.as_str().contains('_')).collect()
 }
