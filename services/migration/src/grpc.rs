@@ -21,14 +21,10 @@ use crate::{
 };
 
 pub(crate) struct Service {
-    node: Arc<Node>,
+    pub(crate) node: Arc<Node>,
 }
 
 impl Service {
-    pub(crate) fn new(node: Arc<Node>) -> Self {
-        Self { node }
-    }
-
     /// The node to forward the request to; `None` if the guest is local. A request is forwarded at most once.
     async fn remote_owner<T>(&self, request: &Request<T>, vmid: u32) -> Result<Option<String>> {
         let guest = self.node.local.store.guest(vmid).await?.ok_or(Error::UnknownGuest(vmid))?;

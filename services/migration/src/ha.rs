@@ -143,13 +143,8 @@ pub(crate) async fn request_to_check(
 }
 
 async fn resource(node: &Node, vmid: u32) -> Result<Option<Sid>> {
-    if node
-        .local
-        .store
-        .get(disarm::PATH)
-        .await?
-        .is_some_and(|file| Disarm::parse(&file.text()) == Disarm::Ignore)
-    {
+    let disarmed = node.local.store.get(disarm::PATH).await?;
+    if disarmed.is_some_and(|file| Disarm::parse(&file.text()) == Disarm::Ignore) {
         return Ok(None);
     }
     let file = node.local.store.get(resources::PATH).await?;

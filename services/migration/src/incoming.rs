@@ -20,9 +20,10 @@ use std::{
 
 use parking_lot::Mutex;
 use quorate_daemon::{atomic_file, client::deadline, status::has_reason, tick};
+use quorate_formats::guest::VolumeId;
 use quorate_proto::guest::v1::{
-    FreeVolumeRequest, GetConfigRequest, GetOwnerRequest, GetOwnerResponse, GuestState, ListVolumesRequest,
-    ResumeRequest, StopIncomingRequest,
+    FreeVolumeRequest, GetConfigRequest, GetOwnerResponse, GuestState, ListVolumesRequest, ResumeRequest,
+    StopIncomingRequest,
 };
 use quorate_state::Format;
 use quorate_types::Reason;
@@ -88,11 +89,8 @@ async fn volumes(node: &Node, vmid: u32, storage: &str) -> Result<Vec<String>> {
 /// Fails unless a volume that was sent before the migration got its entry is still there, and will stay. It has kept its name, so
 /// the cleanup of an earlier migration can hit it.
 pub(crate) async fn check_provided(node: &Node, entry: &Entry, storage: &str, id: &str) -> Result<()> {
-    let is_it = |found: &String| {
-        found
-            .parse()
-            .is_ok_and(|found: quorate_formats::guest::VolumeId| found.without_base().to_string() == id)
-    };
+    let is_it =
+        |found: &String| found.parse::<VolumeId>().is_ok_and(|it| it.without_base().to_string() == id);
     if node.incoming.has_other(entry) || !volumes(node, entry.vmid, storage).await?.iter().any(is_it) {
         return Err(Error::Internal(format!("the cleanup of an earlier migration affects {id}; retry")));
     }
@@ -100,6 +98,7 @@ pub(crate) async fn check_provided(node: &Node, entry: &Entry, storage: &str, id
 }
 
 /// The journal of incoming migrations.
+#[derive(Default)]
 pub(crate) struct Journal {
     directory: PathBuf,
     entries: Mutex<BTreeMap<String, Entry>>,
@@ -132,12 +131,7 @@ impl Journal {
                 }
             }
         }
-        Ok(Self {
-            directory,
-            entries: Mutex::new(entries),
-            locks: Mutex::default(),
-            failures: Mutex::default(),
-        })
+        Ok(Self { directory, entries: Mutex::new(entries), ..Self::default() })
     }
 
     /// Locks a migration, so that an allocation cannot race with a discard.
@@ -161,7 +155,7 @@ impl Journal {
         let content = serde_json::to_vec(&Format::V1.marked(entry)).map_err(std::io::Error::other);
         let written = content.and_then(|content| atomic_file::write(&path, &content));
         written.map_err(|source| Error::Journal { path, source })?;
-        self.lock().insert(entry.id.clone(), entry.clone());
+        self.entries.lock().insert(entry.id.clone(), entry.clone());
         Ok(())
     }
 
@@ -171,22 +165,22 @@ impl Journal {
 
     /// The entry of a migration.
     pub(crate) fn get(&self, id: &str) -> Option<Entry> {
-        self.lock().get(id).cloned()
+        self.entries.lock().get(id).cloned()
     }
 
     /// Whether the guest has an incoming migration.
     pub(crate) fn expects(&self, vmid: u32) -> bool {
-        self.lock().values().any(|entry| entry.vmid == vmid)
+        self.entries.lock().values().any(|entry| entry.vmid == vmid)
     }
 
     /// Whether an earlier migration of the guest has yet to be resumed or discarded.
     fn has_other(&self, entry: &Entry) -> bool {
-        self.lock().values().any(|other| other.vmid == entry.vmid && other.id != entry.id)
+        self.entries.lock().values().any(|other| other.vmid == entry.vmid && other.id != entry.id)
     }
 
     /// The number of incoming migrations.
     pub(crate) fn count(&self) -> usize {
-        self.lock().len()
+        self.entries.lock().len()
     }
 
     /// The guests that could be neither resumed nor discarded for this long, each with the latest error.
@@ -206,23 +200,19 @@ impl Journal {
 
     fn remove(&self, id: &str) {
         self.failures.lock().remove(id);
-        if self.lock().remove(id).is_none() {
+        if self.entries.lock().remove(id).is_none() {
             return;
         }
         if let Err(error) = fs::remove_file(self.path(id)) {
             tracing::warn!(id, %error, "cannot remove the journal entry");
         }
     }
-
-    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Entry>> {
-        self.entries.lock()
-    }
 }
 
 /// Resumes or discards incoming guests according to the config store, until shutdown.
 pub(crate) async fn reconcile_loop(node: Arc<Node>, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(tick(POLL_INTERVAL)).await.is_some() {
-        let waiting: Vec<Entry> = node.incoming.lock().values().cloned().collect();
+        let waiting: Vec<Entry> = node.incoming.entries.lock().values().cloned().collect();
         // Skip locked migrations so that they do not delay the others.
         for entry in waiting.into_iter().filter(|entry| !node.incoming.is_busy(&entry.id)) {
             let result = reconcile(&node, &entry).await;
@@ -255,9 +245,7 @@ async fn reconcile(node: &Node, entry: &Entry) -> Result<()> {
 }
 
 async fn query_action(node: &Node, entry: &Entry) -> Result<Action> {
-    let request = deadline(GetOwnerRequest { vmid: entry.vmid }, WRITE_TIMEOUT);
-    let owner = node.local.support().get_owner(request).await?.into_inner();
-    Ok(decide(&owner, &node.name, entry))
+    Ok(decide(&node.local.owner(entry.vmid).await?, &node.name, entry))
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -99,17 +99,18 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         interrupted: Mutex::default(),
         volumes: OnceLock::new(),
     });
-    let volumes = MigrationPeerServiceServer::new(peer_grpc::Service::new(node.clone()));
+    let volumes = MigrationPeerServiceServer::new(peer_grpc::Service { node: node.clone() });
     let _ = node.volumes.set(Server::new(&daemon).service(volumes).into_router().into());
     let (recorder, methods) = (&node.recorder, Arc::new(tasks::LongMethods(node.clone())));
     let reported = node.clone();
     let server = Server::new(&daemon)
         .findings(move || std::future::ready(findings::report(&reported)))
         .service(
-            recorder.wrap(methods.clone(), MigrationServiceServer::new(grpc::Service::new(node.clone()))),
+            recorder.wrap(methods.clone(), MigrationServiceServer::new(grpc::Service { node: node.clone() })),
         )
         .service(
-            recorder.wrap(methods, MigrationPeerServiceServer::new(peer_grpc::Service::new(node.clone()))),
+            recorder
+                .wrap(methods, MigrationPeerServiceServer::new(peer_grpc::Service { node: node.clone() })),
         )
         .bind(&daemon.socket())?;
     *node.interrupted.lock() = recorder.recover();

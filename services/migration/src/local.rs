@@ -10,6 +10,7 @@ use quorate_daemon::{
 use quorate_formats::{paths::STORAGE_CFG, storage::StorageConfig};
 use quorate_proto::{
     guest::v1::{
+        EndMigrationRequest, GetOwnerRequest, GetOwnerResponse, ReleaseSourceRequest,
         guest_service_client::GuestServiceClient,
         migration_support_service_client::MigrationSupportServiceClient,
         replica_migration_service_client::ReplicaMigrationServiceClient,
@@ -20,6 +21,7 @@ use quorate_proto::{
         GetStatusRequest, QuorumStatus, quorum_node::State, quorum_service_client::QuorumServiceClient,
     },
 };
+use tonic::Status;
 
 use crate::error::Result;
 
@@ -81,6 +83,29 @@ impl LocalClients {
 
     pub(crate) fn storage(&self) -> StorageServiceClient<DaemonChannel> {
         StorageServiceClient::new(self.guestd.clone())
+    }
+
+    /// The node that has a guest's config, its migration ID and its lease.
+    pub(crate) async fn owner(&self, vmid: u32) -> Result<GetOwnerResponse, Status> {
+        Ok(self.support().get_owner(deadline(GetOwnerRequest { vmid }, WRITE_TIMEOUT)).await?.into_inner())
+    }
+
+    /// Removes the lock that a migration holds on a guest of this node.
+    pub(crate) async fn unlock(&self, vmid: u32, id: &str) -> Result<(), Status> {
+        let request = EndMigrationRequest { vmid, migration_id: id.to_owned(), owner: String::new() };
+        self.support().end_migration(deadline(request, WRITE_TIMEOUT)).await.map(drop)
+    }
+
+    /// Releases what a migrated guest has left on this node, and deletes these volumes. Returns what is left over.
+    pub(crate) async fn release(
+        &self,
+        vmid: u32,
+        id: &str,
+        free_volumes: Vec<String>,
+    ) -> Result<Vec<String>, Status> {
+        let request =
+            ReleaseSourceRequest { vmid, migration_id: id.to_owned(), nocheck: false, free_volumes };
+        Ok(self.support().release_source(deadline(request, SLOW_TIMEOUT)).await?.into_inner().left_over)
     }
 
     /// Whether a node is currently a cluster member.

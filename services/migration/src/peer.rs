@@ -95,8 +95,7 @@ impl Peers {
             let (address, name, config) = (address.clone(), name.clone(), config.clone());
             async move {
                 let connected = dial(address, name, TlsConnector::from(config));
-                let stream = tokio::time::timeout(CONNECT_TIMEOUT, connected).await;
-                stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(TokioIo::new)
+                tokio::time::timeout(CONNECT_TIMEOUT, connected).await?.map(TokioIo::new)
             }
         });
         let channel = quorate_daemon::transport::endpoint("http://member")

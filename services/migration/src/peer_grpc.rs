@@ -8,12 +8,12 @@ use quorate_daemon::{client::deadline, host_memory::HostMemory};
 use quorate_formats::version;
 use quorate_proto::{
     guest::v1::{
-        GetHostRequest, GetHostResponse, GetOwnerRequest, GetVolumeRequest, ListRequest, ListStoragesRequest,
+        GetHostRequest, GetHostResponse, GetVolumeRequest, ListRequest, ListStoragesRequest,
         WriteVolumeRequest as GuestWriteVolumeRequest,
     },
     migration::v1::{
-        DiscardRequest, DiscardResponse, InspectRequest, InspectResponse, ReceiveRequest, ReceiveResponse,
-        ResumeRequest, ResumeResponse, WriteVolumeRequest, WriteVolumeResponse,
+        DiscardRequest, DiscardResponse, InspectRequest, InspectResponse, ReceiveRequest, ResumeRequest,
+        ResumeResponse, WriteVolumeRequest, WriteVolumeResponse,
         migration_peer_service_server::MigrationPeerService,
     },
 };
@@ -26,7 +26,7 @@ use crate::{
     Node,
     error::{Error, Result},
     incoming,
-    local::{STORAGE_TIMEOUT, WRITE_TIMEOUT},
+    local::STORAGE_TIMEOUT,
     receive,
 };
 
@@ -38,14 +38,10 @@ const HUGE_PAGE_POOLS: &str = "/sys/kernel/mm/hugepages";
 const CHUNKS_IN_FLIGHT: usize = 4;
 
 pub(crate) struct Service {
-    node: Arc<Node>,
+    pub(crate) node: Arc<Node>,
 }
 
 impl Service {
-    pub(crate) fn new(node: Arc<Node>) -> Self {
-        Self { node }
-    }
-
     /// Whether node.toml has `guest_memory_mib`, and the running guests leave `mib` of it. That overrides the measured figure,
     /// as it does for placement. Overcommit does not: on a full host, the OOM killer would end a guest.
     async fn fits_configured_memory(&self, mib: u64) -> Result<bool> {
@@ -158,10 +154,10 @@ fn free_huge_mib(pools: &Path, setting: &str) -> u64 {
 
 #[tonic::async_trait]
 impl MigrationPeerService for Service {
-    type ReceiveStream = ReceiverStream<Result<ReceiveResponse, Status>>;
+    type ReceiveStream = receive::Responses;
 
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
-        let request = request.into_inner();
+        let (request, name) = (request.into_inner(), &self.node.name);
         let mut obstacles = Vec::new();
         let address = match receive::address(&self.node, &request.migration_network).await {
             Ok(address) => address.to_string(),
@@ -175,7 +171,6 @@ impl MigrationPeerService for Service {
             let query = deadline(GetVolumeRequest { volume_id: volume_id.clone() }, STORAGE_TIMEOUT);
             if let Err(status) = self.node.local.storage().get_volume(query).await {
                 temporary |= status.code() != tonic::Code::NotFound;
-                let name = &self.node.name;
                 obstacles.push(format!("node '{name}' cannot use {volume_id}: {}", status.message()));
             }
         }
@@ -183,8 +178,8 @@ impl MigrationPeerService for Service {
         let host = self.node.local.support().get_host(query).await?.into_inner();
         temporary |=
             !request.machine.is_empty() && version::too_old(&host.qemu_version, &request.machine).is_some();
-        obstacles.extend(check_runtime(&self.node.name, &request, &host));
-        obstacles.extend(check_hardware(&self.node.name, &request));
+        obstacles.extend(check_runtime(name, &request, &host));
+        obstacles.extend(check_hardware(name, &request));
         let pooled = free_huge_mib(Path::new(HUGE_PAGE_POOLS), &request.huge_pages);
         let needed = request.memory_mib.saturating_sub(pooled) + SPARE_MEMORY_MIB;
         let has_too_little = |available: &u64| request.memory_mib > 0 && *available < needed;
@@ -193,7 +188,6 @@ impl MigrationPeerService for Service {
             && !self.fits_configured_memory(request.memory_mib).await?
         {
             temporary = true;
-            let name = &self.node.name;
             obstacles.push(format!(
                 "node '{name}' has {available} MiB of memory available, {needed} MiB are needed"
             ));
@@ -212,11 +206,7 @@ impl MigrationPeerService for Service {
         &self,
         request: Request<Streaming<ReceiveRequest>>,
     ) -> Result<Response<Self::ReceiveStream>, Status> {
-        let mut requests = request.into_inner();
-        let begin = receive::read_begin(&mut requests).await?;
-        let (responses, stream) = receive::response_channel();
-        tokio::spawn(receive::receive(self.node.clone(), begin, requests, responses).in_current_span());
-        Ok(Response::new(stream))
+        Ok(Response::new(receive::receive(self.node.clone(), request.into_inner()).await?))
     }
 
     async fn write_volume(
@@ -258,9 +248,7 @@ impl MigrationPeerService for Service {
 
     async fn discard(&self, request: Request<DiscardRequest>) -> Result<Response<DiscardResponse>, Status> {
         let DiscardRequest { migration_id, vmid } = request.into_inner();
-        let owner =
-            self.node.local.support().get_owner(deadline(GetOwnerRequest { vmid }, WRITE_TIMEOUT)).await?;
-        if owner.into_inner().node == self.node.name {
+        if self.node.local.owner(vmid).await?.node == self.node.name {
             return Err(Error::GuestIsHere(vmid).into());
         }
         let stderr = incoming::discard(&self.node, &migration_id).await?;

@@ -21,18 +21,18 @@ use quorate_formats::{
 };
 use quorate_proto::{
     guest::v1::{
-        BeginMigrationRequest, BeginMigrationResponse, EndMigrationRequest, GetHostRequest, GuestState,
-        GuestStatus, GuestType, GuestVolume, ListStoragesRequest, VolumeTransfer,
+        BeginMigrationRequest, BeginMigrationResponse, GetHostRequest, GuestState, GuestType, GuestVolume,
+        ListStoragesRequest, VolumeTransfer,
     },
     migration::v1::{IncomingVolume, InspectRequest, InspectResponse, MigrateRequest, MigrationType},
 };
-use quorate_types::Reason;
+use quorate_types::{NodeName, Reason};
 use tonic::Status;
 
 use crate::{
     Node,
     error::{Error, Result, has_any_reason},
-    local::{READ_TIMEOUT, STORAGE_TIMEOUT, WRITE_TIMEOUT},
+    local::{READ_TIMEOUT, STORAGE_TIMEOUT},
     peer_grpc, receive,
     records::{self, StoredRecord},
     source::snapshots,
@@ -157,10 +157,10 @@ pub(crate) async fn run(
         if records::get_linearizable(&node.local.store, vmid).await?.is_some() {
             return Err(Error::AlreadyRunning(vmid));
         }
-        return lock_and_check(node, request, StoredRecord::existing(record), id, options, true).await;
+        return lock_and_check(node, request, StoredRecord::existing(record), options, true).await;
     }
     let stored = StoredRecord::create(&node.local.store, record).await?;
-    let result = lock_and_check(node, request, stored.clone(), id, options, false).await;
+    let result = lock_and_check(node, request, stored.clone(), options, false).await;
     if result.is_err() {
         roll_back(node, stored).await;
     }
@@ -169,9 +169,8 @@ pub(crate) async fn run(
 
 /// Unlocks the guest, then deletes the record. The lock may exist even if the request for it failed.
 pub(crate) async fn roll_back(node: &Node, stored: StoredRecord) {
-    let (vmid, migration_id) = (stored.record.vmid, stored.record.id.clone());
-    let end = EndMigrationRequest { vmid, migration_id, ..EndMigrationRequest::default() };
-    let unlocked = node.local.support().end_migration(deadline(end, WRITE_TIMEOUT)).await;
+    let vmid = stored.record.vmid;
+    let unlocked = node.local.unlock(vmid, &stored.record.id).await;
     // The guest is locked by another operation, or is not on this node.
     let is_not_ours = |status: &Status| {
         use Reason::{ConfigMalformed, GuestElsewhere, GuestUnknown, MigrationMismatch};
@@ -200,12 +199,11 @@ async fn lock_and_check(
     node: &Node,
     request: &MigrateRequest,
     mut stored: StoredRecord,
-    id: MigrationId,
     Options { kind, network, bwlimit }: Options,
     check_only: bool,
 ) -> Result<Preflight> {
     let vmid = request.vmid;
-    let (migration_id, target) = (id.to_string(), request.target.clone());
+    let (migration_id, target) = (stored.record.id.clone(), request.target.clone());
     let lock = BeginMigrationRequest {
         vmid,
         migration_id,
@@ -219,12 +217,11 @@ async fn lock_and_check(
     let config = VmConfig::parse(&facts.config)
         .map_err(|error| Error::Internal(format!("invalid config of guest {vmid}: {error}")))?;
     let record = &mut stored.record;
-    let state = facts.status.as_ref().map(|status| status.state()).unwrap_or_default();
-    let runs = matches!(state, GuestState::Running | GuestState::Paused);
+    let runs = is_running(&facts);
     // A container is shut down first, so its migration is offline.
     record.online = runs && !is_container(&facts);
     let shutdown_timeout = (runs && is_container(&facts)).then(|| requested_shutdown_timeout(request));
-    record.paused = state == GuestState::Paused;
+    record.paused = state(&facts) == GuestState::Paused;
     let mut obstacles = check_source(request, record, &facts);
     // Both nodes need an address in the migration network.
     obstacles.extend(receive::address(node, &network).await.err());
@@ -276,7 +273,7 @@ async fn lock_and_check(
     record.disks =
         local.iter().filter(|volume| !is_detached(volume)).map(|volume| volume.key.clone()).collect();
     let limit = bandwidth_limit(node, request, &volumes, bwlimit).await?;
-    let plan = Plan { has_detached_volumes, ..plan(node, request, record, id, &facts, &config, limit)? };
+    let plan = Plan { has_detached_volumes, ..plan(request, record, &facts, &config, limit)? };
     let (for_ha, is_two_node) = (request.for_ha, quorum::is_two_node(&node.local.quorum().await?));
     Ok(Preflight {
         plan,
@@ -297,6 +294,14 @@ fn is_transferred(volume: &GuestVolume) -> bool {
     volume.transfer() != VolumeTransfer::None
 }
 
+fn state(facts: &BeginMigrationResponse) -> GuestState {
+    facts.status.as_ref().map(|status| status.state()).unwrap_or_default()
+}
+
+fn is_running(facts: &BeginMigrationResponse) -> bool {
+    matches!(state(facts), GuestState::Running | GuestState::Paused)
+}
+
 fn is_container(facts: &BeginMigrationResponse) -> bool {
     facts.status.as_ref().is_some_and(|status| status.r#type() == GuestType::Container)
 }
@@ -311,8 +316,7 @@ fn requested_shutdown_timeout(request: &MigrateRequest) -> Duration {
 /// The obstacles on the source node.
 fn check_source(request: &MigrateRequest, record: &Record, facts: &BeginMigrationResponse) -> Vec<String> {
     let mut obstacles = facts.obstacles.clone();
-    let state = facts.status.as_ref().map(|status| status.state()).unwrap_or_default();
-    if matches!(state, GuestState::Incoming | GuestState::Postmigrate) {
+    if matches!(state(facts), GuestState::Incoming | GuestState::Postmigrate) {
         let vmid = request.vmid;
         obstacles.push(format!(
             "guest {vmid} has a leftover process from another migration; stop it with 'qm stop {vmid}'"
@@ -369,14 +373,13 @@ async fn check_target(
         storages.entry(storage_name(&shared.volume_id).to_owned()).or_default();
     }
     // A stopped guest needs no memory yet.
-    let runs = |status: &&GuestStatus| matches!(status.state(), GuestState::Running | GuestState::Paused);
-    let memory_mib = facts.status.as_ref().filter(runs).map(|status| status.memory_mib).unwrap_or_default();
+    let memory_mib =
+        facts.status.as_ref().filter(|_| is_running(facts)).map_or(0, |status| status.memory_mib);
     let referenced = facts.volumes.iter().filter(|volume| volume.shared || volume.read_only);
 
     let kvm_refused = disables_kvm(config);
     let kvm = !facts.machine.is_empty() && !kvm_refused && has_kvm(node).await?;
     let cpu = if kvm && uses_host_cpu(config) { peer_grpc::host_cpu() } else { Cpu::default() };
-    let is_on = facts.status.as_ref().is_some_and(|status| runs(&status));
     let query = InspectRequest {
         migration_network: network.to_owned(),
         storages,
@@ -388,7 +391,7 @@ async fn check_target(
         kvm_refused,
         cpu_vendor: cpu.vendor,
         cpu_flags: cpu.flags,
-        bridges: if is_on { bridges(config) } else { Vec::new() },
+        bridges: if is_running(facts) { bridges(config) } else { Vec::new() },
         container: is_container(facts),
         cpu_model: enforced_cpu(config).filter(|_| kvm).unwrap_or_default().to_owned(),
         huge_pages: huge_pages(config, &facts.machine).unwrap_or_default().to_owned(),
@@ -407,13 +410,8 @@ async fn check_target(
 
 /// Whether this node runs guests with KVM by default.
 async fn has_kvm(node: &Node) -> Result<bool> {
-    Ok(node
-        .local
-        .support()
-        .get_host(deadline(GetHostRequest::default(), STORAGE_TIMEOUT))
-        .await?
-        .into_inner()
-        .kvm)
+    let request = deadline(GetHostRequest::default(), STORAGE_TIMEOUT);
+    Ok(node.local.support().get_host(request).await?.into_inner().kvm)
 }
 
 fn disables_kvm(config: &VmConfig) -> bool {
@@ -446,50 +444,27 @@ fn bridges(config: &VmConfig) -> Vec<String> {
 }
 
 fn plan(
-    node: &Node,
     request: &MigrateRequest,
     record: &Record,
-    id: MigrationId,
     facts: &BeginMigrationResponse,
     config: &VmConfig,
     limit: Option<u64>,
 ) -> Result<Plan> {
-    let name = |text: &str| {
-        text.parse().map_err(|error: quorate_types::NameError| Error::invalid_field("target", error))
-    };
-    let disk = |key: &String| {
-        let volume = facts.volumes.iter().find(|volume| &volume.key == key);
-        let source_node = volume.map(|volume| volume.block_node.clone()).unwrap_or_default();
+    let mut plan = plan_from_record(record)?;
+    for disk in &mut plan.disks {
+        let volume = facts.volumes.iter().find(|volume| volume.key == disk.key);
         let own = volume.map(|volume| storage_name(&volume.volume_id)).unwrap_or_default();
-        let storage = if request.target_storage.is_empty() { own } else { &request.target_storage };
-        let is_sent = volume.is_some_and(snapshots::is_sent);
-        Disk {
-            key: key.clone(),
-            source_node,
-            target_node: String::new(),
-            storage: storage.to_owned(),
-            is_sent,
-        }
-    };
-
+        disk.source_node = volume.map(|volume| volume.block_node.clone()).unwrap_or_default();
+        disk.storage =
+            if request.target_storage.is_empty() { own } else { &request.target_storage }.to_owned();
+        disk.is_sent = volume.is_some_and(snapshots::is_sent);
+    }
     let downtime =
         migrate_setting(config, "migrate_downtime").map_or(DEFAULT_DOWNTIME, Duration::from_secs_f64);
     let configured = migrate_setting(config, "migrate_speed").map(|mib| (mib * f64::from(1 << 20)) as u64);
     let speed = [configured, limit].into_iter().flatten().filter(|speed| *speed > 0).min();
-    Ok(Plan {
-        id,
-        vmid: request.vmid,
-        source: name(&node.name)?,
-        target: name(&request.target)?,
-        online: record.online,
-        paused: record.paused,
-        disks: record.disks.iter().map(disk).collect(),
-        has_detached_volumes: false,
-        sends_snapshots: facts.volumes.iter().any(snapshots::is_sent),
-        speed,
-        downtime,
-        downtime_max: downtime.max(DOWNTIME_MAX),
-    })
+    let sends_snapshots = facts.volumes.iter().any(snapshots::is_sent);
+    Ok(Plan { sends_snapshots, speed, downtime, downtime_max: downtime.max(DOWNTIME_MAX), ..plan })
 }
 
 /// The value of `migrate_downtime` or `migrate_speed`, if it is in the range 0 to 2000.
@@ -498,8 +473,9 @@ fn migrate_setting(config: &VmConfig, key: &str) -> Option<f64> {
     (0.0..=2000.0).contains(&number).then_some(number)
 }
 
-/// Rebuilds the plan of an interrupted migration, as far as recovery needs it.
-pub(crate) fn plan_from_record(record: &Record) -> Option<Plan> {
+/// The plan as far as the record tells it, which is all that the recovery of an interrupted migration needs.
+pub(crate) fn plan_from_record(record: &Record) -> Result<Plan> {
+    let name = |text: &str| text.parse::<NodeName>().map_err(|error| Error::invalid_field("target", error));
     let disk = |key: &String| Disk {
         key: key.clone(),
         source_node: String::new(),
@@ -508,11 +484,11 @@ pub(crate) fn plan_from_record(record: &Record) -> Option<Plan> {
         // The record does not tell, so the rollback also looks for the nodes of such a disk.
         is_sent: true,
     };
-    Some(Plan {
-        id: record.id.parse().ok()?,
+    Ok(Plan {
+        id: record.id.parse::<MigrationId>().map_err(|error| Error::invalid_field("migration_id", error))?,
         vmid: record.vmid,
-        source: record.source.parse().ok()?,
-        target: record.target.parse().ok()?,
+        source: name(&record.source)?,
+        target: name(&record.target)?,
         online: record.online,
         paused: record.paused,
         disks: record.disks.iter().map(disk).collect(),

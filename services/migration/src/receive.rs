@@ -4,8 +4,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use data_encoding::HEXLOWER;
 use migration_core::qmp::allowed_at_target;
-use quorate_daemon::client::deadline;
-use quorate_daemon::scoped::ScopedIp;
+use quorate_daemon::{client::deadline, scoped::ScopedIp, status};
 use quorate_formats::{cidr::Cidr, guest::VolumeId};
 use quorate_proto::{
     guest::v1::{
@@ -44,7 +43,9 @@ const WATCH_SPACE_ID: u64 = u64::MAX;
 /// How long the tunnel stays open after a shortage, so that the source fails with that cause and closes the tunnel itself.
 const SHORTAGE_GRACE: Duration = Duration::from_secs(1);
 
-pub(crate) type ResponseSender = mpsc::Sender<Result<ReceiveResponse, Status>>;
+/// What the target sends to the source.
+pub(crate) type Responses = ReceiverStream<Result<ReceiveResponse, Status>>;
+type ResponseSender = mpsc::Sender<Result<ReceiveResponse, Status>>;
 
 /// This node's address in the migration network, or its first link address if no network is set.
 pub(crate) async fn address(node: &Node, network: &str) -> Result<ScopedIp, String> {
@@ -53,19 +54,20 @@ pub(crate) async fn address(node: &Node, network: &str) -> Result<ScopedIp, Stri
     quorate_pki::transfer::own_address(&node.local.store, node.peers.root(), &node.config, network).await
 }
 
-/// Serves one incoming migration until the source's stream ends.
-pub(crate) async fn receive(
-    node: Arc<Node>,
-    begin: Begin,
-    mut requests: Streaming<ReceiveRequest>,
-    responses: ResponseSender,
-) {
-    let closed = CancellationToken::new();
-    let served = serve(&node, begin, &mut requests, &responses, &closed).await;
-    closed.cancel();
-    if let Err(error) = served {
-        let _ = responses.send(Err(error.into())).await;
-    }
+/// Begins an incoming migration, and serves it in the background until the source's stream ends.
+pub(crate) async fn receive(node: Arc<Node>, mut requests: Streaming<ReceiveRequest>) -> Result<Responses> {
+    let begin = read_begin(&mut requests).await?;
+    let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
+    let work = async move {
+        let closed = CancellationToken::new();
+        let served = serve(&node, begin, &mut requests, &responses, &closed).await;
+        closed.cancel();
+        if let Err(error) = served {
+            let _ = responses.send(Err(error.into())).await;
+        }
+    };
+    tokio::spawn(tracing::Instrument::in_current_span(work));
+    Ok(ReceiverStream::new(stream))
 }
 
 async fn serve(
@@ -110,7 +112,11 @@ async fn serve(
                         return Ok(());
                     }
                 }
-                Some(Ok(output)) => forward_output(output, responses).await,
+                Some(Ok(output)) => {
+                    if let Some(response) = peer_response(output) {
+                        respond(responses, response).await;
+                    }
+                }
                 _ => {
                     respond(responses, PeerResponse::Closed("lost the connection to guestd on the target".into())).await;
                     return Ok(());
@@ -123,11 +129,7 @@ async fn serve(
 type Qmp = (mpsc::Sender<QmpRequest>, Streaming<QmpResponse>);
 
 /// Prepares everything that the source needs before it sends data.
-async fn prepare(
-    node: &Arc<Node>,
-    begin: &Begin,
-    closed: &CancellationToken,
-) -> Result<(Ready, Option<Qmp>)> {
+async fn prepare(node: &Node, begin: &Begin, closed: &CancellationToken) -> Result<(Ready, Option<Qmp>)> {
     let mut entry = Entry {
         id: begin.migration_id.clone(),
         vmid: begin.vmid,
@@ -140,7 +142,12 @@ async fn prepare(
     let mut ready = Ready::default();
     node.incoming.write(&entry)?;
     for volume in transferred(begin).filter(|volume| volume.provided) {
-        let id = record_provided(node, &mut entry, volume)?;
+        let id = provided_id(volume)?;
+        // A job's replica outlives an aborted migration, so it is not journaled.
+        if !volume.is_replica {
+            entry.volumes.push(id.clone());
+            node.incoming.write(&entry)?;
+        }
         incoming::check_provided(node, &entry, &volume.storage, &id).await?;
         ready.volumes.insert(volume.volume_id.clone(), id);
     }
@@ -186,18 +193,7 @@ fn transferred(begin: &Begin) -> impl Iterator<Item = &IncomingVolume> {
     begin.volumes.iter().filter(|volume| !(begin.swaps_replica && volume.is_replica))
 }
 
-/// The ID on this node of a volume that replication has sent. A job's replica outlives an aborted migration, so it is not
-/// journaled.
-fn record_provided(node: &Node, entry: &mut Entry, volume: &IncomingVolume) -> Result<String> {
-    let id = provided_id(volume)?;
-    if !volume.is_replica {
-        entry.volumes.push(id.clone());
-        node.incoming.write(entry)?;
-    }
-    Ok(id)
-}
-
-/// The ID that such a volume has on the target. A linked clone arrives as a full copy.
+/// The ID that a volume sent by replication has on the target. A linked clone arrives as a full copy.
 pub(crate) fn provided_id(volume: &IncomingVolume) -> Result<String> {
     let parsed = volume.volume_id.parse::<VolumeId>();
     let parsed = parsed.map_err(|error| Error::invalid_field("volume_id", error))?;
@@ -288,11 +284,9 @@ async fn attach(node: &Node, begin: &Begin) -> Result<Qmp> {
 /// The error in a reply to [`WATCH_SPACE`]. An older guestd passes the command to QEMU, which rejects it with another class.
 fn shortage(reply: QmpReply) -> Option<Status> {
     match reply.result? {
-        QmpResult::Error(error) if error.class == "StorageFull" => Some(quorate_daemon::status::plain(
-            Code::ResourceExhausted,
-            Reason::StorageFull,
-            error.description,
-        )),
+        QmpResult::Error(error) if error.class == "StorageFull" => {
+            Some(status::plain(Code::ResourceExhausted, Reason::StorageFull, error.description))
+        }
         _ => None,
     }
 }
@@ -314,39 +308,29 @@ async fn forward_command(command: Command, commands: &mpsc::Sender<QmpRequest>, 
     let _ = commands.send(QmpRequest { request: Some(ToQmp::Command(command)) }).await;
 }
 
-async fn forward_output(output: QmpResponse, responses: &ResponseSender) {
-    let response = match output.response {
-        Some(FromQmp::Reply(reply)) => PeerResponse::Reply(peer_reply(reply)),
-        Some(FromQmp::Event(event)) => PeerResponse::Event(Event { name: event.name, data: event.data }),
-        Some(FromQmp::Closed(closed)) => {
-            PeerResponse::Closed(format!("QEMU exited: {}", closed.stderr.trim()))
+/// A reply or event from guestd, in the form in which the source reads those of both QEMUs.
+pub(crate) fn peer_response(output: QmpResponse) -> Option<PeerResponse> {
+    Some(match output.response? {
+        FromQmp::Reply(reply) => {
+            let result = match reply.result {
+                Some(QmpResult::Returned(json)) => PeerResult::Returned(json),
+                Some(QmpResult::Error(error)) => PeerResult::Error(error.description),
+                Some(QmpResult::TimedOut(_)) | None => PeerResult::Error("the QMP command timed out".into()),
+            };
+            PeerResponse::Reply(Reply { id: reply.id, result: Some(result) })
         }
-        Some(FromQmp::Attached(_)) | None => return,
-    };
-    respond(responses, response).await;
-}
-
-/// Converts guestd's QMP reply for the source.
-fn peer_reply(reply: QmpReply) -> Reply {
-    let result = match reply.result {
-        Some(QmpResult::Returned(json)) => PeerResult::Returned(json),
-        Some(QmpResult::Error(error)) => PeerResult::Error(error.description),
-        Some(QmpResult::TimedOut(_)) | None => PeerResult::Error("the QMP command timed out".into()),
-    };
-    Reply { id: reply.id, result: Some(result) }
+        FromQmp::Event(event) => PeerResponse::Event(Event { name: event.name, data: event.data }),
+        FromQmp::Closed(closed) => PeerResponse::Closed(format!("QEMU exited: {}", closed.stderr.trim())),
+        FromQmp::Attached(_) => return None,
+    })
 }
 
 async fn respond(responses: &ResponseSender, response: PeerResponse) {
     let _ = responses.send(Ok(ReceiveResponse { response: Some(response) })).await;
 }
 
-pub(crate) fn response_channel() -> (ResponseSender, ReceiverStream<Result<ReceiveResponse, Status>>) {
-    let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
-    (sender, ReceiverStream::new(receiver))
-}
-
 /// Reads the first request, which must be `Begin`.
-pub(crate) async fn read_begin(requests: &mut Streaming<ReceiveRequest>) -> Result<Begin> {
+async fn read_begin(requests: &mut Streaming<ReceiveRequest>) -> Result<Begin> {
     match requests.next().await {
         Some(Ok(ReceiveRequest { request: Some(PeerRequest::Begin(begin)) })) => {
             let parsed = begin.migration_id.parse::<migration_core::MigrationId>();

@@ -8,14 +8,14 @@ use std::{
 
 use quorate_daemon::{client::deadline, status::has_reason, tick};
 use quorate_formats::migration::{Record, State};
-use quorate_proto::guest::v1::{EndMigrationRequest, GetOwnerRequest, ReleaseSourceRequest};
+use quorate_proto::guest::v1::EndMigrationRequest;
 use quorate_types::Reason;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     Node,
     error::Result,
-    local::{SLOW_TIMEOUT, WRITE_TIMEOUT},
+    local::WRITE_TIMEOUT,
     records::{self, StoredRecord},
     tasks,
 };
@@ -126,8 +126,7 @@ async fn clean_up_foreign(node: &Node, record: Record, absent: &mut AbsentNodes)
     if !absent.observe(&record.source, may_commit) {
         return Ok(());
     }
-    let request = deadline(GetOwnerRequest { vmid: record.vmid }, WRITE_TIMEOUT);
-    let owner = node.local.support().get_owner(request).await?.into_inner();
+    let owner = node.local.owner(record.vmid).await?;
     if owner.node == record.source && owner.migration_id == record.id {
         let (vmid, migration_id, owner) = (record.vmid, record.id.clone(), record.source.clone());
         let end = deadline(EndMigrationRequest { vmid, migration_id, owner }, WRITE_TIMEOUT);
@@ -160,7 +159,7 @@ async fn delete_disks(node: &Node, record: &Record) -> Result<()> {
         return Ok(());
     }
     // After a boot, guestd may not respond yet. The record then stays for the next round.
-    match node.local.support().get_owner(deadline(GetOwnerRequest { vmid }, WRITE_TIMEOUT)).await {
+    match node.local.owner(vmid).await {
         Err(status) if !has_reason(&status, Reason::GuestUnknown) => return Err(status.into()),
         _ => {}
     }
@@ -168,14 +167,8 @@ async fn delete_disks(node: &Node, record: &Record) -> Result<()> {
     if !records::delete_archived(&node.local.store, &record.id).await? {
         return Ok(());
     }
-    let request = ReleaseSourceRequest {
-        vmid,
-        migration_id: record.id.clone(),
-        nocheck: false,
-        free_volumes: record.free_volumes.clone(),
-    };
-    let left = match node.local.support().release_source(deadline(request, SLOW_TIMEOUT)).await {
-        Ok(released) => released.into_inner().left_over,
+    let left = match node.local.release(vmid, &record.id, record.free_volumes.clone()).await {
+        Ok(left) => left,
         Err(status) => vec![format!("{}: {}", record.free_volumes.join(", "), status.message())],
     };
     if !left.is_empty() {

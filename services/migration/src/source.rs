@@ -75,14 +75,10 @@ impl Drop for Reservation<'_> {
 }
 
 impl ActiveMigrations {
-    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<u32, Handle>> {
-        self.handles.lock()
-    }
-
     /// Reserves a guest; `None` if it is already being migrated.
     pub(crate) fn reserve(&self, vmid: u32, id: &MigrationId) -> Option<Reservation<'_>> {
         let mut reserved = self.reserved.lock();
-        if self.lock().contains_key(&vmid) || reserved.contains_key(&vmid) {
+        if self.handles.lock().contains_key(&vmid) || reserved.contains_key(&vmid) {
             return None;
         }
         reserved.insert(vmid, Reserved { id: id.to_string(), is_cancelled: false });
@@ -93,7 +89,7 @@ impl ActiveMigrations {
     pub(crate) async fn cancel(&self, vmid: u32) -> Option<String> {
         let handle = {
             let mut reserved = self.reserved.lock();
-            let Some(handle) = self.lock().get(&vmid).cloned() else {
+            let Some(handle) = self.handles.lock().get(&vmid).cloned() else {
                 let entry = reserved.get_mut(&vmid)?;
                 entry.is_cancelled = true;
                 return Some(entry.id.clone());
@@ -106,22 +102,21 @@ impl ActiveMigrations {
 
     /// Subscribes to the guest's migration. An empty `id` matches any.
     pub(crate) fn subscribe(&self, vmid: u32, id: &str) -> Option<EventStream> {
-        let handle = self.lock().get(&vmid).cloned();
-        handle
-            .filter(|handle| id.is_empty() || handle.publisher.id == id)
-            .map(|handle| handle.publisher.subscribe())
+        let publisher = self.handles.lock().get(&vmid)?.publisher.clone();
+        (id.is_empty() || publisher.id == id).then(|| publisher.subscribe())
     }
 
     /// The number of running migrations, and their longest time without progress.
     pub(crate) fn count(&self) -> (usize, Duration) {
-        let handles = self.lock();
+        let handles = self.handles.lock();
         let idle = handles.values().map(|handle| handle.publisher.idle()).max().unwrap_or_default();
         (handles.len(), idle)
     }
 
     /// The guests whose migration has made no progress for this long.
     pub(crate) fn idle_for(&self, time: Duration) -> Vec<u32> {
-        self.lock()
+        self.handles
+            .lock()
             .iter()
             .filter(|(_, handle)| handle.publisher.idle() >= time)
             .map(|(vmid, _)| *vmid)
@@ -136,7 +131,7 @@ impl ActiveMigrations {
     /// Whether the guest has a migration in preflight or running.
     pub(crate) fn has(&self, vmid: u32) -> bool {
         let reserved = self.reserved.lock();
-        reserved.contains_key(&vmid) || self.lock().contains_key(&vmid)
+        reserved.contains_key(&vmid) || self.handles.lock().contains_key(&vmid)
     }
 }
 
@@ -184,7 +179,7 @@ fn spawn(
         // A recovered migration continues its original trace.
         trace_context::set_remote_parent(&span, &record.traceparent);
     }
-    node.active.lock().insert(vmid, Handle { publisher: publisher.clone(), inputs: sender.clone() });
+    node.active.handles.lock().insert(vmid, Handle { publisher: publisher.clone(), inputs: sender.clone() });
     let executor = Executor::new(node.clone(), sender, publisher.clone(), stored, preflight);
     let (started, phase) = (Instant::now(), Span::none());
     let driver = Driver {
@@ -219,7 +214,7 @@ impl Driver {
                     };
                     let ended = Event::Ended(ended);
                     self.node.active.results.push(self.publisher.response(ended.clone()));
-                    self.node.active.lock().remove(&vmid);
+                    self.node.active.handles.lock().remove(&vmid);
                     self.publisher.publish(ended);
                     let (node, message) =
                         (self.node.clone(), format!("guest {vmid}: migration {route} {result}"));
@@ -237,7 +232,9 @@ impl Driver {
             tokio::select! {
                 input = self.inputs.recv() => {
                     let Some(input) = input else { return };
-                    self.trace_input(&input);
+                    if !matches!(input, Input::Reply { command: Command::QueryMigrate | Command::QueryJobs, .. }) {
+                        tracing::debug!(?input, "input");
+                    }
                     if is_switchover(&input) {
                         self.executor.lift_limit();
                     }
@@ -257,12 +254,6 @@ impl Driver {
             self.phase = tracing::info_span!("migration.phase", otel.name = name);
         }
         self.phase.clone()
-    }
-
-    fn trace_input(&self, input: &Input) {
-        if !matches!(input, Input::Reply { command: Command::QueryMigrate | Command::QueryJobs, .. }) {
-            tracing::debug!(?input, "input");
-        }
     }
 
     fn execute(&mut self, output: Output) {
@@ -358,14 +349,10 @@ fn millis(duration: Duration) -> u64 {
 
 /// Starts a driver for a migration interrupted by a restart. Returns `None` if the record is invalid.
 pub(crate) fn recover(node: &Arc<Node>, record: Record) -> Option<EventStream> {
-    let plan = preflight::plan_from_record(&record)?;
+    let plan = preflight::plan_from_record(&record).ok()?;
     tracing::warn!(vmid = record.vmid, state = record.state.as_str(), "recovering an interrupted migration");
     let state_machine = Migration::recover(Instant::now(), plan, Timings::default(), record.state);
     Some(spawn(node.clone(), state_machine, StoredRecord::existing(record), None))
-}
-
-fn parse_event(name: &str, data: &str) -> Option<qmp::Event> {
-    qmp::Event::read(name, &serde_json::from_str(data).unwrap_or_default())
 }
 
 #[cfg(test)]

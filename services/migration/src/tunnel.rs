@@ -303,9 +303,7 @@ async fn read_line(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>>
 }
 
 async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, work)
-        .await
-        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, work).await?
 }
 
 /// Copies in both directions until both are closed. QEMU closing without a TLS shutdown is not an error.

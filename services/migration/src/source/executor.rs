@@ -15,8 +15,7 @@ use quorate_daemon::{client::deadline, status::has_reason};
 use quorate_formats::{datacenter::MigrationType, migration::State};
 use quorate_proto::{
     guest::v1::{
-        CommitRequest, EndMigrationRequest, GetOwnerRequest, GetOwnerResponse, MonitorRequest,
-        ReleaseSourceRequest, ShutdownRequest, monitor_request::Command as Monitor,
+        CommitRequest, GetOwnerResponse, MonitorRequest, ShutdownRequest, monitor_request::Command as Monitor,
     },
     migration::v1::{
         self as proto, DiscardRequest, ResumeRequest, migrate_response::Event, receive_request::Begin,
@@ -136,24 +135,20 @@ impl Executor {
 
     pub(super) fn prepare(&self) {
         self.spawn(|shared| async move {
-            Input::Prepared(
-                shared.prepare().await.map_err(|error| Failure::new(Reason::PrepareFailed, error.message())),
-            )
+            Input::Prepared(shared.prepare().await.map_err(failure(Reason::PrepareFailed)))
         });
     }
 
     pub(super) fn send(&self) {
         self.spawn(|shared| async move {
             let sent = shared.send_snapshots(!shared.online && !shared.restarts()).await;
-            Input::Copied(sent.map_err(|error| Failure::new(Reason::CopyFailed, error.message())))
+            Input::Copied(sent.map_err(failure(Reason::CopyFailed)))
         });
     }
 
     pub(super) fn copy(&self) {
         self.spawn(|shared| async move {
-            Input::Copied(
-                shared.copy().await.map_err(|error| Failure::new(Reason::CopyFailed, error.message())),
-            )
+            Input::Copied(shared.copy().await.map_err(failure(Reason::CopyFailed)))
         });
     }
 
@@ -173,7 +168,7 @@ impl Executor {
         if rolling_back && self.rollback_start.get_or_init(Instant::now).elapsed() > SLOW_ROLLBACK {
             self.slow_rollback_notice.call_once(|| self.report_slow_rollback());
         }
-        let link = self.shared.links().source.clone();
+        let link = self.shared.links.lock().source.clone();
         match link {
             Some(link) if !link.is_broken() => link.command(&command),
             _ if rolling_back => self.send_through_monitor(command),
@@ -224,7 +219,7 @@ impl Executor {
     }
 
     pub(super) fn to_target(&self, command: &Command) {
-        if let Some(link) = &self.shared.links().target {
+        if let Some(link) = &self.shared.links.lock().target {
             link.command(command);
         }
     }
@@ -264,13 +259,7 @@ impl Executor {
 
     pub(super) fn abort(&self) {
         self.spawn(|shared| async move {
-            let request = EndMigrationRequest {
-                vmid: shared.vmid,
-                migration_id: shared.id.clone(),
-                ..EndMigrationRequest::default()
-            };
-            let done = shared.node.local.support().end_migration(deadline(request, WRITE_TIMEOUT)).await;
-            Input::Abort(write_result(done.map(drop)))
+            Input::Abort(write_result(shared.node.local.unlock(shared.vmid, &shared.id).await))
         });
     }
 
@@ -303,9 +292,8 @@ impl Executor {
             };
             let done = async {
                 let mut peer = shared.node.peers.migration(&shared.target).await?;
-                peer.resume(quorate_task::on_behalf(deadline(request, WRITE_TIMEOUT)))
-                    .await
-                    .map_err(Error::from)
+                let request = quorate_task::on_behalf(deadline(request, WRITE_TIMEOUT));
+                peer.resume(request).await.map_err(Error::from)
             };
             Input::Resumed(match done.await.map(tonic::Response::into_inner) {
                 Ok(response) if response.alive => {
@@ -320,7 +308,7 @@ impl Executor {
 
     /// The downtime of a restarted container; zero for other guests.
     pub(super) fn restart_downtime(&self) -> Duration {
-        self.shared.restart().1
+        self.shared.restart.lock().1
     }
 
     pub(super) fn release_source(&self, with_disks: bool) {
@@ -329,15 +317,8 @@ impl Executor {
                 true => shared.record.lock().await.record.free_volumes.clone(),
                 false => Vec::new(),
             };
-            let request = ReleaseSourceRequest {
-                vmid: shared.vmid,
-                migration_id: shared.id.clone(),
-                nocheck: false,
-                free_volumes,
-            };
-            let done = shared.node.local.support().release_source(deadline(request, SLOW_TIMEOUT)).await;
-            Input::Released(match done {
-                Ok(released) => Ok(released.into_inner().left_over),
+            Input::Released(match shared.node.local.release(shared.vmid, &shared.id, free_volumes).await {
+                Ok(left_over) => Ok(left_over),
                 // The guest has migrated back, so the local process no longer belongs to this migration.
                 Err(status) if has_reason(&status, Reason::MigrationMismatch) => Ok(Vec::new()),
                 Err(status) => Err(status.message().to_owned()),
@@ -349,7 +330,7 @@ impl Executor {
     pub(super) async fn clean_up(&self, outcome: &Outcome) {
         self.shared.closed.cancel();
         // Running steps still hold `Shared`, so close the links explicitly.
-        *self.shared.links() = Links::default();
+        *self.shared.links.lock() = Links::default();
         self.shared.writes.close();
         self.shared.writes.wait().await;
         if self.shared.online && matches!(outcome, Outcome::Failed(_)) {
@@ -368,24 +349,15 @@ impl Executor {
 }
 
 impl Shared {
-    fn links(&self) -> parking_lot::MutexGuard<'_, Links> {
-        self.links.lock()
-    }
-
-    fn restart(&self) -> parking_lot::MutexGuard<'_, (Option<Instant>, Duration)> {
-        self.restart.lock()
-    }
-
     fn record_restart_downtime(&self) {
-        let mut restart = self.restart();
+        let mut restart = self.restart.lock();
         if let Some(since) = restart.0.take() {
             restart.1 = since.elapsed();
         }
     }
 
     async fn owner(&self) -> Result<Owner> {
-        let request = deadline(GetOwnerRequest { vmid: self.vmid }, WRITE_TIMEOUT);
-        let owner = self.node.local.support().get_owner(request).await?.into_inner();
+        let owner = self.node.local.owner(self.vmid).await?;
         // Read after the owner: the commit writes both in one transaction.
         let is_committed = records::is_committed(&self.node.local.store, self.vmid, &self.id).await?;
         match owner_of(&owner, is_committed, &self.node.name, &self.target, &self.id) {
@@ -436,11 +408,11 @@ impl Shared {
             swaps_replica: preflight.facts.swaps_replica,
         };
         let (peer, ready) = TargetLink::open(&self.node, &self.target, begin, self.inputs.clone()).await?;
-        self.links().target = Some(peer);
+        self.links.lock().target = Some(peer);
         self.record.lock().await.record.volumes = ready.volumes.clone().into_iter().collect();
         if !ready.endpoint.is_empty() {
             let tunnel_client = self.tunnel_client(&ready, &preflight.network).await?;
-            self.links().tunnel_client = Some(tunnel_client);
+            self.links.lock().tunnel_client = Some(tunnel_client);
             let migration_type =
                 if self.online { preflight.kind.as_str() } else { MigrationType::Secure.as_str() };
             self.publisher.publish(Event::Message(format!(
@@ -458,7 +430,7 @@ impl Shared {
         }
         let (link, attached) =
             SourceLink::attach(&self.node, self.vmid, &self.id, self.inputs.clone()).await?;
-        self.links().source = Some(link);
+        self.links.lock().source = Some(link);
         let passes_fd = preflight.kind == MigrationType::Insecure && !self.throttle.has_limit();
         // multifd saves both QEMUs a copy, which gains nothing under a bandwidth limit.
         let multifd = !passes_fd
@@ -492,12 +464,14 @@ impl Shared {
         })
     }
 
+    /// The tunnel that [`Self::prepare`] has set up.
+    fn tunnel(&self) -> Result<TunnelClient> {
+        let client = self.links.lock().tunnel_client.clone();
+        client.ok_or_else(|| self.tunnel_error("the target has no tunnel endpoint"))
+    }
+
     fn open_tunnel(&self, sockets: &Sockets, kind: MigrationType) -> Result<()> {
-        let tunnel_client = self
-            .links()
-            .tunnel_client
-            .clone()
-            .ok_or_else(|| self.tunnel_error("the target has no tunnel endpoint"))?;
+        let tunnel_client = self.tunnel()?;
         let memory = if kind == MigrationType::Insecure { Transport::Plain } else { Transport::Tls };
         let memory_channel = if sockets.passed_fd.is_some() { tunnel::MEMORY_FD } else { "memory" };
         let channels = [
@@ -537,25 +511,16 @@ impl Shared {
             self.send_snapshots(true).await?;
         }
         let mut volumes = self.record.lock().await.record.volumes.clone();
-        let sent = self.preflight.iter().flat_map(|preflight| &preflight.facts.volumes);
-        sent.filter(|volume| snapshots::is_sent(volume))
-            .for_each(|volume| drop(volumes.remove(&volume.volume_id)));
-        if self.online {
+        let facts = self.preflight.as_ref().map_or(&[][..], |preflight| &preflight.facts.volumes);
+        for volume in facts {
             // QEMU mirrors the volumes that it has open, and sends the TPM's state with the memory.
-            let facts = self.preflight.iter().flat_map(|preflight| &preflight.facts.volumes);
-            let open: Vec<&str> = facts
-                .filter(|volume| !volume.block_node.is_empty() || volume.in_vm_state)
-                .map(|volume| &*volume.volume_id)
-                .collect();
-            volumes.retain(|volume, _| !open.contains(&volume.as_str()));
+            let is_sent_by_qemu = self.online && (!volume.block_node.is_empty() || volume.in_vm_state);
+            if is_sent_by_qemu || snapshots::is_sent(volume) {
+                volumes.remove(&volume.volume_id);
+            }
         }
-        let tunnel_client = self
-            .links()
-            .tunnel_client
-            .clone()
-            .ok_or_else(|| self.tunnel_error("the target has no tunnel endpoint"))?;
-        let facts = self.preflight.iter().flat_map(|preflight| &preflight.facts.volumes);
-        let copied = facts.filter(|volume| volumes.contains_key(&volume.volume_id));
+        let tunnel_client = self.tunnel()?;
+        let copied = facts.iter().filter(|volume| volumes.contains_key(&volume.volume_id));
         let total = copied.map(|volume| volume.allocated_bytes).sum();
         let mut copy = VolumeCopier::new(&self.node, &self.id, tunnel_client, self.inputs.clone(), total);
         let copied = self.cancelled.run_until_cancelled(copy.copy_all(&volumes)).await;
@@ -565,10 +530,10 @@ impl Shared {
     /// Shuts a container down. guestd or HA restarts it on its owner when the migration ends.
     async fn shut_down(&self, timeout: Duration) -> Result<()> {
         self.publisher.publish(Event::Message("shutting down the container".to_owned()));
-        self.restart().0 = Some(Instant::now());
+        self.restart.lock().0 = Some(Instant::now());
         let request = ShutdownRequest {
             vmid: self.vmid,
-            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+            timeout_ms: super::millis(timeout),
             force_stop: true,
             skip_lock: true,
             for_ha: self.preflight.as_ref().is_some_and(|preflight| preflight.for_ha),
@@ -594,6 +559,11 @@ fn owner_of(owner: &GetOwnerResponse, is_committed: bool, source: &str, target: 
     }
 }
 
+/// Converts the error of a step for the state machine.
+fn failure(reason: Reason) -> impl FnOnce(Error) -> Failure {
+    move |error| Failure::new(reason, error.message())
+}
+
 /// Removes the tunnel sockets from a guest's run directory.
 fn remove_sockets(directory: &Path) {
     for name in [MEMORY, DISKS] {
@@ -614,14 +584,10 @@ fn sockets(source: &str, target: &str, passes_fd: bool) -> Sockets {
 
 /// The write can never succeed if the config carries another migration ID or is on another node.
 fn write_result(done: Result<(), Status>) -> WriteResult {
+    use Reason::{GuestElsewhere, GuestUnknown, MigrationMismatch};
     match done {
         Ok(()) => WriteResult::Done,
-        Err(status)
-            if has_any_reason(
-                &status,
-                &[Reason::MigrationMismatch, Reason::GuestElsewhere, Reason::GuestUnknown],
-            ) =>
-        {
+        Err(status) if has_any_reason(&status, &[MigrationMismatch, GuestElsewhere, GuestUnknown]) => {
             WriteResult::Mismatch
         }
         Err(status) => WriteResult::Failed(status.message().to_owned()),

@@ -9,7 +9,7 @@ use std::{
 };
 
 use migration_core::qmp::Command;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// How often the same command may be outstanding. With two, a query that follows an event need not wait for the next poll.
 const DUPLICATES_MAX: usize = 2;
@@ -24,7 +24,7 @@ pub(super) struct PendingCommands {
 impl PendingCommands {
     /// Returns the command's ID, or `None` if it must not be sent because equal commands are outstanding.
     pub(super) fn register(&self, command: &Command) -> Option<u64> {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         if open.values().filter(|other| *other == command).count() >= DUPLICATES_MAX {
             return None;
         }
@@ -34,10 +34,6 @@ impl PendingCommands {
     }
 
     pub(super) fn complete(&self, id: u64) -> Option<Command> {
-        self.open().remove(&id)
-    }
-
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Command>> {
-        self.open.lock()
+        self.open.lock().remove(&id)
     }
 }

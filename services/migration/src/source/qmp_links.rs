@@ -5,30 +5,33 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use migration_core::{Failure, Input, Side, qmp::Command};
+use migration_core::{
+    Failure, Input, Side,
+    qmp::{Command, Event},
+};
 use quorate_daemon::status;
 use quorate_proto::{
     guest::v1::{
-        QmpRequest, QmpResponse,
+        QmpRequest,
         qmp_request::{Attach, Command as QmpCommand, Request as ToQmp},
-        qmp_response::{Attached, Response as FromQmp, reply::Result as QmpResult},
+        qmp_response::{Attached, Response as FromQmp},
     },
     migration::v1::{
-        ReceiveRequest, ReceiveResponse,
+        ReceiveRequest,
         receive_request::{Begin, Command as PeerCommand, Request as PeerRequest},
         receive_response::{Ready, Response as PeerResponse, reply::Result as PeerResult},
     },
 };
 use quorate_types::Reason;
-use serde_json::Value;
 use tokio::sync::mpsc;
-use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
-use tonic::{Status, Streaming};
+use tokio_stream::{Stream, StreamExt as _, wrappers::ReceiverStream};
+use tonic::Status;
 
 use super::pending::PendingCommands;
 use crate::{
     Node,
     error::{Error, Result},
+    receive::peer_response,
 };
 
 /// Capacity of a link's command queue.
@@ -36,47 +39,91 @@ const COMMANDS_MAX: usize = 64;
 /// Longer than the state machine's own timeouts.
 const COMMAND_TIMEOUT_MS: u64 = 15_000;
 
-/// The sending half of a QMP link.
+/// A QMP link to one QEMU.
 #[derive(Clone)]
 pub(super) struct Link<T> {
     commands: mpsc::Sender<T>,
-    pending: Arc<PendingCommands>,
-    /// The link has failed.
-    broken: Arc<AtomicBool>,
+    state: Arc<LinkState>,
 }
 
 impl<T> Link<T> {
     fn new(commands: mpsc::Sender<T>) -> Self {
-        Self { commands, pending: Arc::default(), broken: Arc::default() }
-    }
-
-    fn reader(&self) -> QmpReader {
-        QmpReader { pending: self.pending.clone(), broken: self.broken.clone() }
+        Self { commands, state: Arc::default() }
     }
 
     pub(super) fn is_broken(&self) -> bool {
-        self.broken.load(Ordering::Relaxed)
+        self.state.broken.load(Ordering::Relaxed)
     }
 
     fn send(&self, request: T) {
         // A full queue means that the link is dead, or so far behind that the state machine will time out.
         if self.commands.try_send(request).is_err() {
-            self.broken.store(true, Ordering::Relaxed);
+            self.state.broken.store(true, Ordering::Relaxed);
         }
     }
 }
 
-/// The receiving half of a link. It holds no sender, so dropping the last [`Link`] closes the stream and the target's port.
-struct QmpReader {
-    pending: Arc<PendingCommands>,
-    broken: Arc<AtomicBool>,
+/// What a [`Link`] shares with the task that reads its responses. It holds no sender, so dropping the last link closes the stream
+/// and the target's port.
+#[derive(Default)]
+struct LinkState {
+    pending: PendingCommands,
+    /// The link has failed.
+    broken: AtomicBool,
+}
+
+impl LinkState {
+    /// Forwards the replies and events of one QEMU to the state machine, and finally why they have ended.
+    async fn read(
+        self: Arc<Self>,
+        side: Side,
+        mut responses: impl Stream<Item = Result<Option<PeerResponse>, Status>> + Unpin,
+        inputs: mpsc::Sender<Input>,
+    ) {
+        let end = loop {
+            let input = match responses.next().await {
+                Some(Ok(Some(PeerResponse::Reply(reply)))) => {
+                    let Some(command) = self.pending.complete(reply.id) else { continue };
+                    let result = match reply.result {
+                        Some(PeerResult::Returned(json)) => Ok(value(&json)),
+                        Some(PeerResult::Error(error)) => Err(error),
+                        None => Err("empty QMP reply".to_owned()),
+                    };
+                    Input::Reply { side, command, result }
+                }
+                Some(Ok(Some(PeerResponse::Event(event)))) => {
+                    let Some(event) = Event::read(&event.name, &value(&event.data)) else { continue };
+                    Input::Event { side, event }
+                }
+                Some(Ok(Some(PeerResponse::Closed(why)))) => break Input::QemuLost { side, why },
+                Some(Ok(Some(PeerResponse::Ready(_)) | None)) => continue,
+                // Losing guestd does not imply that QEMU has exited; the rollback then uses the monitor RPC.
+                Some(Err(_)) | None if side == Side::Source => {
+                    break Input::QmpDisconnected("lost the connection to guestd".to_owned());
+                }
+                Some(Err(status)) => {
+                    if status::has_reason(&status, Reason::StorageFull) {
+                        let failure = Failure::new(Reason::CopyFailed, status.message());
+                        let _ = inputs.send(Input::Copied(Err(failure))).await;
+                    }
+                    break Input::QemuLost { side, why: status.message().to_owned() };
+                }
+                None => break Input::QemuLost { side, why: "the stream to the target closed".to_owned() },
+            };
+            if inputs.send(input).await.is_err() {
+                return;
+            }
+        };
+        self.broken.store(true, Ordering::Relaxed);
+        let _ = inputs.send(end).await;
+    }
 }
 
 fn arguments(command: &Command) -> String {
     command.arguments().map(|arguments| arguments.to_string()).unwrap_or_default()
 }
 
-fn value(json: &str) -> Value {
+fn value(json: &str) -> serde_json::Value {
     serde_json::from_str(json).unwrap_or_default()
 }
 
@@ -101,12 +148,13 @@ impl SourceLink {
         else {
             return Err(Error::Internal("guestd did not confirm the QMP attachment".into()));
         };
-        tokio::spawn(link.reader().read_source(responses, inputs));
+        let responses = responses.map(|response| response.map(peer_response));
+        tokio::spawn(link.state.clone().read(Side::Source, responses, inputs));
         Ok((link, attached))
     }
 
     pub(super) fn command(&self, command: &Command) {
-        let Some(id) = self.pending.register(command) else { return };
+        let Some(id) = self.state.pending.register(command) else { return };
         let request = QmpCommand {
             execute: command.name().to_owned(),
             arguments: arguments(command),
@@ -115,44 +163,6 @@ impl SourceLink {
             id,
         };
         self.send(QmpRequest { request: Some(ToQmp::Command(request)) });
-    }
-}
-
-impl QmpReader {
-    async fn read_source(self, mut responses: Streaming<QmpResponse>, inputs: mpsc::Sender<Input>) {
-        let mut why = "lost the connection to guestd".to_owned();
-        let mut exited = false;
-        while let Some(Ok(response)) = responses.next().await {
-            let input = match response.response {
-                Some(FromQmp::Reply(reply)) => {
-                    let Some(command) = self.pending.complete(reply.id) else { continue };
-                    let result = match reply.result {
-                        Some(QmpResult::Returned(json)) => Ok(value(&json)),
-                        Some(QmpResult::Error(error)) => Err(error.description),
-                        Some(QmpResult::TimedOut(_)) | None => Err("the QMP command timed out".to_owned()),
-                    };
-                    Input::Reply { side: Side::Source, command, result }
-                }
-                Some(FromQmp::Event(event)) => match super::parse_event(&event.name, &event.data) {
-                    Some(event) => Input::Event { side: Side::Source, event },
-                    None => continue,
-                },
-                Some(FromQmp::Closed(closed)) => {
-                    why = format!("QEMU exited: {}", closed.stderr.trim());
-                    exited = true;
-                    break;
-                }
-                Some(FromQmp::Attached(_)) | None => continue,
-            };
-            if inputs.send(input).await.is_err() {
-                return;
-            }
-        }
-        self.broken.store(true, Ordering::Relaxed);
-        // Losing guestd does not imply that QEMU has exited; the rollback then uses the monitor RPC.
-        let input =
-            if exited { Input::QemuLost { side: Side::Source, why } } else { Input::QmpDisconnected(why) };
-        let _ = inputs.send(input).await;
     }
 }
 
@@ -185,59 +195,15 @@ impl TargetLink {
             return Err(Error::peer(target, "the stream ended before the target was ready"));
         };
         let link = Self::new(commands);
-        tokio::spawn(link.reader().read_target(responses, inputs));
+        let responses = responses.map(|response| response.map(|response| response.response));
+        tokio::spawn(link.state.clone().read(Side::Target, responses, inputs));
         Ok((link, ready))
     }
 
     pub(super) fn command(&self, command: &Command) {
-        let Some(id) = self.pending.register(command) else { return };
+        let Some(id) = self.state.pending.register(command) else { return };
         let request = PeerCommand { execute: command.name().to_owned(), arguments: arguments(command), id };
         self.send(ReceiveRequest { request: Some(PeerRequest::Command(request)) });
-    }
-}
-
-impl QmpReader {
-    async fn read_target(self, mut responses: Streaming<ReceiveResponse>, inputs: mpsc::Sender<Input>) {
-        let mut why = "the stream to the target closed".to_owned();
-        loop {
-            let response = match responses.next().await {
-                Some(Ok(response)) => response,
-                Some(Err(status)) => {
-                    status.message().clone_into(&mut why);
-                    if status::has_reason(&status, Reason::StorageFull) {
-                        let failure = Failure::new(Reason::CopyFailed, status.message());
-                        let _ = inputs.send(Input::Copied(Err(failure))).await;
-                    }
-                    break;
-                }
-                None => break,
-            };
-            let input = match response.response {
-                Some(PeerResponse::Reply(reply)) => {
-                    let Some(command) = self.pending.complete(reply.id) else { continue };
-                    let result = match reply.result {
-                        Some(PeerResult::Returned(json)) => Ok(value(&json)),
-                        Some(PeerResult::Error(error)) => Err(error),
-                        None => Err("empty QMP reply".to_owned()),
-                    };
-                    Input::Reply { side: Side::Target, command, result }
-                }
-                Some(PeerResponse::Event(event)) => match super::parse_event(&event.name, &event.data) {
-                    Some(event) => Input::Event { side: Side::Target, event },
-                    None => continue,
-                },
-                Some(PeerResponse::Closed(cause)) => {
-                    why = cause;
-                    break;
-                }
-                Some(PeerResponse::Ready(_)) | None => continue,
-            };
-            if inputs.send(input).await.is_err() {
-                return;
-            }
-        }
-        self.broken.store(true, Ordering::Relaxed);
-        let _ = inputs.send(Input::QemuLost { side: Side::Target, why }).await;
     }
 }
 
@@ -263,7 +229,7 @@ mod tests {
         let expected = [("query-jobs", 1), ("query-jobs", 2), ("migrate_cancel", 3)];
         assert_eq!(drain(), expected.map(|(name, id)| (name.to_owned(), id)));
 
-        assert_eq!(link.pending.complete(1), Some(Command::QueryJobs));
+        assert_eq!(link.state.pending.complete(1), Some(Command::QueryJobs));
         (0..1000).for_each(|_| link.command(&Command::QueryJobs));
         assert_eq!(drain(), [("query-jobs".to_owned(), 4)]);
     }

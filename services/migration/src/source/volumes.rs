@@ -15,10 +15,7 @@ use quorate_proto::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
-use tonic::{
-    Status,
-    transport::{Endpoint, Uri},
-};
+use tonic::transport::{Endpoint, Uri};
 
 use crate::{
     Node,
@@ -78,8 +75,7 @@ impl<'a> VolumeCopier<'a> {
 
     async fn copy_volume(&mut self, from: &str, to: &str) -> Result<()> {
         // Merging a linked clone with its base image takes a while, and is not a stall.
-        let merging = Input::Copying { done: self.done, total: self.total.max(self.done), storing: true };
-        let _ = self.inputs.send(merging).await;
+        let _ = self.inputs.send(self.progress(true)).await;
         let has_format =
             |volume: &str, format| volume.parse::<VolumeId>().is_ok_and(|id| id.format() == format);
         let read = ReadVolumeRequest {
@@ -88,10 +84,10 @@ impl<'a> VolumeCopier<'a> {
             raw: has_format(to, Format::Raw),
         };
         let mut chunks = self.local.storage().read_volume(read).await?.into_inner();
-        let _ = self.inputs.send(Input::Copying { done: self.done, total: self.total, storing: false }).await;
+        let _ = self.inputs.send(self.progress(false)).await;
         let (sender, stream) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let mut target = self.target.clone();
-        let written = async move { target.write_volume(ReceiverStream::new(stream)).await };
+        let written = async move { target.write_volume(ReceiverStream::new(stream)).await.map(drop) };
         let written = tokio::spawn(tracing::Instrument::in_current_span(written));
         let mut first = WriteVolumeRequest {
             migration_id: self.migration_id.to_owned(),
@@ -105,11 +101,7 @@ impl<'a> VolumeCopier<'a> {
             let mut offset = chunk.offset;
             if chunk.data.is_empty() && offset > 0 {
                 // guestd is skipping zeroes, which is not a stall.
-                let _ = self.inputs.try_send(Input::Copying {
-                    done: self.done,
-                    total: self.total,
-                    storing: true,
-                });
+                let _ = self.inputs.try_send(self.progress(true));
                 continue;
             }
             loop {
@@ -125,7 +117,7 @@ impl<'a> VolumeCopier<'a> {
                 };
                 if sender.send(request).await.is_err() {
                     // The RPC's result has the cause.
-                    return finish(written).await;
+                    return Ok(written.await??);
                 }
                 offset += sent as u64;
                 self.report_progress(sent);
@@ -137,9 +129,13 @@ impl<'a> VolumeCopier<'a> {
         }
         let _ = sender.send(WriteVolumeRequest { complete: true, ..first }).await;
         drop(sender);
-        let stored = Input::Copying { done: self.done, total: self.total.max(self.done), storing: true };
-        let _ = self.inputs.send(stored).await;
-        finish(written).await
+        let _ = self.inputs.send(self.progress(true)).await;
+        Ok(written.await??)
+    }
+
+    /// The bytes copied so far. While a storage is busy (`storing`), a lack of progress is not a stall.
+    fn progress(&self, storing: bool) -> Input {
+        Input::Copying { done: self.done, total: self.total, storing }
     }
 
     fn report_progress(&mut self, sent: usize) {
@@ -148,19 +144,9 @@ impl<'a> VolumeCopier<'a> {
         self.total = self.total.max(self.done);
         if self.last_report.is_none_or(|last_report| last_report.elapsed() >= POLL_INTERVAL) {
             self.last_report = Some(Instant::now());
-            let _ =
-                self.inputs.try_send(Input::Copying { done: self.done, total: self.total, storing: false });
+            let _ = self.inputs.try_send(self.progress(false));
         }
     }
-}
-
-type WriteTask = tokio::task::JoinHandle<
-    Result<tonic::Response<quorate_proto::migration::v1::WriteVolumeResponse>, Status>,
->;
-
-async fn finish(written: WriteTask) -> Result<()> {
-    written.await??;
-    Ok(())
 }
 
 /// The target's migrationd, through the tunnel.
