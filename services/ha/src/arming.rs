@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use ha_core::{Edit, Files, resources, status::Mode};
 use quorate_formats::ha::disarm::{self, Disarm};
 
-use crate::{edit::ATTEMPTS, error::Result, store::Store};
+use crate::{
+    edit::{self, put},
+    error::Result,
+    store::Store,
+};
 
 /// Disarms HA with a resource mode, or arms it.
 pub(crate) async fn set(store: &Store, mode: Option<Disarm>) -> Result<()> {
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
+    let prepare = || async {
         let path = disarm::PATH.to_owned();
         let expected = store.read(&path).await?.map_or(0, |file| file.version);
         let mut edits = vec![match mode {
@@ -21,17 +23,11 @@ pub(crate) async fn set(store: &Store, mode: Option<Disarm>) -> Result<()> {
         }];
         // A start checks this file's version, so one that began without a guard fails instead of running unprotected.
         if let Some(file) = store.read(resources::PATH).await?.filter(|_| expected > 0) {
-            edits.push(Edit::Put {
-                path: resources::PATH.to_owned(),
-                text: file.text.to_string(),
-                expected: file.version,
-            });
+            edits.push(put(resources::PATH, file.text.to_string(), file.version));
         }
-        match store.transact(&edits).await {
-            Err(error) if attempt < ATTEMPTS && error.is_conflict() => {}
-            result => return result.map(drop),
-        }
-    }
+        Ok(edits)
+    };
+    edit::commit(store, prepare).await
 }
 
 /// The state of fencing, and the members that have yet to confirm that it is disarmed.

@@ -203,12 +203,7 @@ impl Driver {
         loop {
             // Without quorum the agent never drains, and the guests without HA are waiting for their turn.
             if let Some(deadline) = &mut stop_deadline
-                && self
-                    .inputs
-                    .processes
-                    .borrow()
-                    .as_ref()
-                    .is_some_and(|all| all.values().all(|it| it.process.is_none_or(|it| !it.guarded)))
+                && self.inputs.processes.borrow().as_ref().is_some_and(has_no_guard)
             {
                 *deadline = (*deadline).min(since_boot() + ANNOUNCE_TIMEOUT);
             }
@@ -532,6 +527,11 @@ impl Driver {
         let (store, line) = (self.main.store.clone(), format!("{sid} on {}: {why}", self.inputs.name));
         self.main.runtime.spawn(async move { store.log(line).await });
     }
+}
+
+/// Whether no guest has a process with a guard.
+fn has_no_guard(guests: &BTreeMap<Sid, Guest>) -> bool {
+    guests.values().all(|guest| guest.process.is_none_or(|process| !process.guarded))
 }
 
 /// Also returns whether the renewal has timed out unsent.

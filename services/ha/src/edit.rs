@@ -17,31 +17,41 @@ use crate::{
 };
 
 /// Compare-and-swap attempts under concurrent writes.
-pub(crate) const ATTEMPTS: usize = 8;
+const ATTEMPTS: usize = 8;
 
-/// Replaces a file's text by `change(text)`, retrying on conflicts.
-pub(crate) async fn update(store: &Store, path: &str, change: impl Fn(&str) -> Result<String>) -> Result<()> {
-    let mut attempt = 0;
+/// Commits the edits that `prepare` derives from the store's files. After a conflict, they are derived again.
+pub(crate) async fn commit<F>(store: &Store, prepare: impl Fn() -> F) -> Result<()>
+where
+    F: Future<Output = Result<Vec<Edit>>>,
+{
+    let mut retries = 1..ATTEMPTS;
     loop {
-        attempt += 1;
-        let file = store.read(path).await?;
-        let (text, expected) = file.map_or((String::new(), 0), |file| (file.text.to_string(), file.version));
-        let new = change(&text)?;
-        let edit = Edit::Put { path: path.to_owned(), text: new, expected };
-        match store.transact(&[edit]).await {
-            Ok(_) => return Ok(()),
-            Err(error) if attempt < ATTEMPTS && error.is_conflict() => {}
-            Err(error) => return Err(error),
+        let edits = prepare().await?;
+        match store.transact(&edits).await {
+            Err(error) if error.is_conflict() && retries.next().is_some() => {}
+            result => return result.map(drop),
         }
     }
 }
 
+/// Writes a file if it still has the `expected` version.
+pub(crate) fn put(path: &str, text: String, expected: u64) -> Edit {
+    Edit::Put { path: path.to_owned(), text, expected }
+}
+
+/// Replaces a file's text by `change(text)`, retrying on conflicts.
+pub(crate) async fn update(store: &Store, path: &str, change: impl Fn(&str) -> Result<String>) -> Result<()> {
+    let prepare = || async {
+        let file = store.read(path).await?;
+        let (text, expected) = file.as_ref().map_or(("", 0), |file| (&*file.text, file.version));
+        Ok(vec![put(path, change(text)?, expected)])
+    };
+    commit(store, prepare).await
+}
+
 /// Removes a resource, and unless `keep_in_rules` takes it out of the rules in the same transaction.
 pub(crate) async fn remove_resource(store: &Store, sid: Sid, keep_in_rules: bool) -> Result<()> {
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
-        let put = |path: &str, text, expected| Edit::Put { path: path.to_owned(), text, expected };
+    let prepare = || async {
         let file = store.read(resources::PATH).await?.ok_or(Error::UnknownResource(sid))?;
         let mut edits = vec![put(resources::PATH, without_resource(&file.text, sid)?, file.version)];
         if !keep_in_rules && let Some(file) = store.read(rules::PATH).await? {
@@ -53,11 +63,9 @@ pub(crate) async fn remove_resource(store: &Store, sid: Sid, keep_in_rules: bool
                 edits.push(put(rules::PATH, rules.print(), file.version));
             }
         }
-        match store.transact(&edits).await {
-            Err(error) if attempt < ATTEMPTS && error.is_conflict() => {}
-            result => return result.map(drop),
-        }
-    }
+        Ok(edits)
+    };
+    commit(store, prepare).await
 }
 
 /// The digest of a file's text.
@@ -166,9 +174,9 @@ pub(crate) fn check_group(groups: &str, settings: &[Setting]) -> Result<()> {
     }
 }
 
-/// Appends a command to the text of `ha/crm_commands`.
-pub(crate) fn add_command(text: &str, command: &manager::Command) -> String {
-    format!("{text}{command}\n")
+/// Appends a command for the manager to `ha/crm_commands`.
+pub(crate) async fn add_command(store: &Store, command: manager::Command) -> Result<()> {
+    update(store, manager::COMMANDS, |text| Ok(format!("{text}{command}\n"))).await
 }
 
 #[cfg(test)]

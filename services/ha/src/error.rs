@@ -6,9 +6,11 @@ use quorate_formats::{
     syntax::section::SectionError,
 };
 use quorate_types::Reason;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+/// The result of a gRPC method.
+pub(crate) type Reply<T> = Result<Response<T>, Status>;
 
 /// A failed request.
 #[derive(Debug, thiserror::Error)]

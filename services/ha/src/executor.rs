@@ -6,13 +6,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, future::join_all};
 use ha_core::{Files, Sid, agent::Output, files::config_path};
 use parking_lot::Mutex;
 use quorate_client::ConfigStore;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
+    status::{self, has_reason, reason_of},
 };
 use quorate_formats::guest::{VmConfig, start_timeout, startup::Startup};
 use quorate_proto::{
@@ -21,13 +22,13 @@ use quorate_proto::{
         guest_service_client::GuestServiceClient, storage_config_service_client::StorageConfigServiceClient,
         storage_service_client::StorageServiceClient,
     },
-    migration::v1::{
-        MigrateRequest, migrate_response::Event, migration_service_client::MigrationServiceClient,
-    },
+    migration::v1::{MigrateRequest, migration_service_client::MigrationServiceClient},
 };
 use quorate_task::on_behalf;
 use quorate_types::{NodeName, Reason};
 use tonic::{Code, Status};
+
+use crate::maintenance::calls::{follow, migrate_request};
 
 /// Deadline of a small guest's start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -104,9 +105,10 @@ impl Backoff {
     fn next(&self, sid: Sid, result: &Result<(), Status>) -> Duration {
         let mut delays = self.0.lock();
         let last = delays.remove(&sid);
-        if !result.as_ref().is_err_and(|status| {
-            quorate_daemon::status::has_reason(status, Reason::ImageLocked) || is_of_storage(status)
-        }) {
+        if !result
+            .as_ref()
+            .is_err_and(|status| has_reason(status, Reason::ImageLocked) || is_of_storage(status))
+        {
             return RETRY_DELAY;
         }
         let delay = last.map_or(RETRY_DELAY, |last| (last * 2).min(LOCKED_DELAY_MAX));
@@ -130,7 +132,7 @@ impl Outages {
         }
         let first = known.map_or(now, |(first, _)| first);
         outages.insert(sid, (first, now));
-        let storage = quorate_daemon::status::reason(status)?.metadata.remove("storage");
+        let storage = status::reason(status)?.metadata.remove("storage");
         storage.filter(|_| now - first >= STORAGE_QUERY_DELAY)
     }
 
@@ -160,10 +162,8 @@ fn online_elsewhere<'a>(nodes: &'a [NodeStorages], node: &str, storage: &str) ->
 async fn has_volume(gateway: DaemonChannel, node: &str, volume: &str) -> bool {
     let Ok(node) = node.parse::<NodeName>() else { return false };
     let mut client = StorageServiceClient::new(gateway.at(&node));
-    client
-        .get_volume(deadline(GetVolumeRequest { volume_id: volume.to_owned() }, STATUS_TIMEOUT))
-        .await
-        .is_ok()
+    let request = deadline(GetVolumeRequest { volume_id: volume.to_owned() }, STATUS_TIMEOUT);
+    client.get_volume(request).await.is_ok()
 }
 
 /// Clients of the daemons that operate on guests.
@@ -244,13 +244,10 @@ impl Executor {
         let request = deadline(GetStorageStatusRequest { all_nodes: true }, STATUS_TIMEOUT);
         let nodes = self.storages.get_storage_status(request).await?.into_inner().nodes;
         let others = online_elsewhere(&nodes, &self.node, storage);
-        let volume =
-            quorate_daemon::status::reason(failure).and_then(|mut info| info.metadata.remove("volume"));
+        let volume = status::reason(failure).and_then(|mut info| info.metadata.remove("volume"));
         let Some(volume) = volume else { return Ok(!others.is_empty()) };
-        let mut queries = Vec::new();
-        for node in others {
-            queries.push(has_volume(self.gateway.clone(), node, &volume));
-        }
+        let queries: Vec<_> =
+            others.iter().map(|node| has_volume(self.gateway.clone(), node, &volume)).collect();
         Ok(join_all(queries).await.contains(&true))
     }
 
@@ -281,19 +278,14 @@ impl Executor {
 
     async fn migrate(&mut self, sid: Sid, target: &str, shutdown_timeout: Duration) -> Result<(), String> {
         let request = MigrateRequest {
-            vmid: sid.vmid(),
-            target: target.to_owned(),
-            online: true,
-            with_local_disks: true,
-            restart: true,
             // 0 would select migrationd's default.
             shutdown_timeout_ms: u64::try_from(shutdown_timeout.as_millis()).unwrap_or(u64::MAX).max(1),
             for_ha: true,
-            ..MigrateRequest::default()
+            ..migrate_request(sid.vmid(), target.to_owned(), false)
         };
         let text = |status: Status| status.message().to_owned();
         let mut retries = 0..CLEANUP_RETRIES;
-        let mut events = loop {
+        let events = loop {
             match self.migrations.migrate(on_behalf(tonic::Request::new(request.clone()))).await {
                 Err(status) if is_busy(&status) && retries.next().is_some() => {
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -301,34 +293,29 @@ impl Executor {
                 response => break response.map_err(text)?.into_inner(),
             }
         };
-        while let Some(response) = events.message().await.map_err(text)? {
-            if let Some(Event::Ended(ended)) = response.event {
-                return if ended.moved { Ok(()) } else { Err(ended.message) };
-            }
-        }
-        Err("migrationd closed the stream without a result".to_owned())
+        let ended = follow(events.boxed(), drop).await.map_err(text)?;
+        if ended.moved { Ok(()) } else { Err(ended.message) }
     }
 }
 
 /// Whether a migration was rejected because of another task that holds no config lock.
 fn is_busy(status: &Status) -> bool {
-    matches!(quorate_daemon::status::reason_of(status), Some(Reason::MigrationRunning | Reason::TaskRunning))
+    matches!(reason_of(status), Some(Reason::MigrationRunning | Reason::TaskRunning))
 }
 
 /// Whether a shutdown was rejected because of a task, with or without a config lock.
 fn has_task(status: &Status) -> bool {
-    matches!(quorate_daemon::status::reason_of(status), Some(Reason::GuestLocked | Reason::TaskRunning))
+    matches!(reason_of(status), Some(Reason::GuestLocked | Reason::TaskRunning))
 }
 
 fn is_of_storage(status: &Status) -> bool {
-    quorate_daemon::status::reason_of(status).is_some_and(|reason| STORAGE_REASONS.contains(&reason))
+    reason_of(status).is_some_and(|reason| STORAGE_REASONS.contains(&reason))
 }
 
 fn is_retryable(status: &Status) -> bool {
     // guestd gives each of its errors a reason. These codes without one mean that it died or hung during the call.
     let is_transport_error = matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal);
-    quorate_daemon::status::reason_of(status)
-        .map_or(is_transport_error, |reason| RETRYABLE_REASONS.contains(&reason))
+    reason_of(status).map_or(is_transport_error, |reason| RETRYABLE_REASONS.contains(&reason))
         || is_of_storage(status)
         || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
 }
@@ -422,8 +409,7 @@ mod tests {
     #[test]
     fn a_lock_is_waited_for_and_counts_as_no_failed_start() {
         let outcome = |reason: Reason| {
-            let status =
-                quorate_daemon::status::error(Code::FailedPrecondition, reason, "no", [("vmid", 100)]);
+            let status = status::error(Code::FailedPrecondition, reason, "no", [("vmid", 100)]);
             Outcome::from(Err(status))
         };
         assert_eq!(outcome(Reason::GuestLocked), Outcome::Retryable("no".to_owned()));
@@ -438,7 +424,7 @@ mod tests {
     #[test]
     fn a_migration_is_retried_during_another_migration_or_an_import() {
         let found = [Reason::MigrationRunning, Reason::TaskRunning, Reason::QemuFailed]
-            .map(|reason| is_busy(&quorate_daemon::status::plain(Code::FailedPrecondition, reason, "no")));
+            .map(|reason| is_busy(&status::plain(Code::FailedPrecondition, reason, "no")));
         assert_eq!(found, [true, true, false]);
     }
 
@@ -446,7 +432,7 @@ mod tests {
     fn a_crash_of_guestd_counts_as_no_failed_start() {
         for code in [Code::Unknown, Code::Cancelled, Code::Internal] {
             assert!(is_retryable(&Status::new(code, "transport error")), "{code}");
-            assert!(!is_retryable(&quorate_daemon::status::plain(code, Reason::QemuFailed, "no")), "{code}");
+            assert!(!is_retryable(&status::plain(code, Reason::QemuFailed, "no")), "{code}");
         }
     }
 
@@ -454,8 +440,7 @@ mod tests {
     fn the_delay_grows_while_an_image_stays_locked() {
         let (backoff, sid) = (Backoff::default(), "vm:100".parse().unwrap());
         let delay = |reason: Reason| {
-            let status =
-                quorate_daemon::status::error(Code::FailedPrecondition, reason, "no", [("vmid", 100)]);
+            let status = status::error(Code::FailedPrecondition, reason, "no", [("vmid", 100)]);
             backoff.next(sid, &Err(status)).as_secs()
         };
         assert_eq!([Reason::ImageLocked; 5].map(delay), [1, 2, 4, 5, 5]);
@@ -472,8 +457,7 @@ mod tests {
     fn a_hung_storage_fails_a_start_after_two_minutes_if_another_node_has_it() {
         let (outages, sid, began) = (Outages::default(), "vm:100".parse().unwrap(), Instant::now());
         let reason = Reason::StorageNotResponding;
-        let hung =
-            Err(quorate_daemon::status::error(Code::FailedPrecondition, reason, "no", [("storage", "nas")]));
+        let hung = Err(status::error(Code::FailedPrecondition, reason, "no", [("storage", "nas")]));
         let overdue = |second: u64| outages.overdue(sid, &hung, began + Duration::from_secs(second));
         let fails = |second, is_elsewhere| {
             overdue(second).as_deref() == Some("nas") && outages.gives_up(sid, is_elsewhere)

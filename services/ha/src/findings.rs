@@ -38,8 +38,7 @@ impl Check {
 
     pub(crate) async fn run(self: Arc<Self>) -> Vec<Finding> {
         let mut views = self.views.clone();
-        let _ = timeout(MIRROR_WAIT, async { views.wait_for(|view| view.snapshot.is_current).await.is_ok() })
-            .await;
+        let _ = timeout(MIRROR_WAIT, views.wait_for(|view| view.snapshot.is_current)).await;
         let view = views.borrow().clone();
         checked(&self.node, "ha-guests", self.evaluate(&view, Instant::now()))
     }

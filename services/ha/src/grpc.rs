@@ -21,11 +21,11 @@ use quorate_proto::ha::v1::{
 };
 use quorate_types::GuestKind;
 use tokio::{sync::watch, time::Instant};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use crate::{
     arming, edit,
-    error::{Error, Result},
+    error::{Error, Reply, Result},
     fencing,
     lease_file::LeaseFile,
     model::Models,
@@ -41,26 +41,15 @@ const MOVE_WAIT: Duration = Duration::from_secs(3);
 const MOVE_POLL: Duration = Duration::from_millis(200);
 
 pub(crate) struct Service {
-    store: Store,
-    views: watch::Receiver<StatusView>,
-    models: Models,
-    processes: watch::Receiver<Processes>,
-    lease: LeaseFile,
-    placement: crate::placement::Service,
+    pub(crate) store: Store,
+    pub(crate) views: watch::Receiver<StatusView>,
+    pub(crate) models: Models,
+    pub(crate) processes: watch::Receiver<Processes>,
+    pub(crate) lease: LeaseFile,
+    pub(crate) placement: crate::placement::Service,
 }
 
 impl Service {
-    pub(crate) fn new(
-        store: Store,
-        views: watch::Receiver<StatusView>,
-        models: Models,
-        processes: watch::Receiver<Processes>,
-        lease: LeaseFile,
-        placement: crate::placement::Service,
-    ) -> Self {
-        Self { store, views, models, processes, lease, placement }
-    }
-
     /// See [`fencing::unlocked_warning`].
     async fn unlocked_warning(&self, sid: Sid) -> Option<String> {
         let (snapshot, vmid) = (self.views.borrow().snapshot.clone(), sid.vmid().try_into().ok()?);
@@ -146,7 +135,7 @@ impl Service {
         } else {
             manager::Command::Relocate(sid, node)
         };
-        edit::update(&self.store, manager::COMMANDS, |text| Ok(edit::add_command(text, &command))).await?;
+        edit::add_command(&self.store, command).await?;
         Ok(along)
     }
 
@@ -170,25 +159,19 @@ pub(crate) fn settings(section: &Section) -> Vec<api::Setting> {
 
 #[tonic::async_trait]
 impl HaService for Service {
-    async fn get_status(
-        &self,
-        _: Request<api::GetStatusRequest>,
-    ) -> Result<Response<api::GetStatusResponse>, Status> {
+    async fn get_status(&self, _: Request<api::GetStatusRequest>) -> Reply<api::GetStatusResponse> {
         let lease_has_expired = self.lease.read().unwrap_or_default().left(since_boot()).is_zero();
         Ok(Response::new(self.views.borrow().to_response(&self.processes.borrow(), lease_has_expired)))
     }
 
-    async fn disarm(
-        &self,
-        request: Request<api::DisarmRequest>,
-    ) -> Result<Response<api::DisarmResponse>, Status> {
+    async fn disarm(&self, request: Request<api::DisarmRequest>) -> Reply<api::DisarmResponse> {
         let mode = Disarm::from_word(&request.get_ref().resource_mode)
             .ok_or_else(|| edit::invalid("the resource mode must be 'freeze' or 'ignore'"))?;
         arming::set(&self.store, Some(mode)).await?;
         Ok(Response::new(api::DisarmResponse {}))
     }
 
-    async fn arm(&self, _: Request<api::ArmRequest>) -> Result<Response<api::ArmResponse>, Status> {
+    async fn arm(&self, _: Request<api::ArmRequest>) -> Reply<api::ArmResponse> {
         arming::set(&self.store, None).await?;
         Ok(Response::new(api::ArmResponse {}))
     }
@@ -196,7 +179,7 @@ impl HaService for Service {
     async fn list_resources(
         &self,
         request: Request<api::ListResourcesRequest>,
-    ) -> Result<Response<api::ListResourcesResponse>, Status> {
+    ) -> Reply<api::ListResourcesResponse> {
         let api::ListResourcesRequest { page_size, page_token, sid: only } = request.into_inner();
         let text = self.store.text(resources::PATH).await?;
         let resources = self.resources_in(&text);
@@ -221,7 +204,7 @@ impl HaService for Service {
     async fn set_resource(
         &self,
         request: Request<api::SetResourceRequest>,
-    ) -> Result<Response<api::SetResourceResponse>, Status> {
+    ) -> Reply<api::SetResourceResponse> {
         let api::SetResourceRequest { sid: name, settings, add, digest } = request.into_inner();
         let sid = self.resolve(&name).await?;
         if add && !self.views.borrow().cluster.in_cluster {
@@ -243,7 +226,7 @@ impl HaService for Service {
         };
         edit::update(&self.store, resources::PATH, |text| {
             edit::check_digest(resources::PATH, text, &digest)?;
-            edit::set_resource(text, sid, &settings, add)
+            change(text)
         })
         .await?;
         let mut warnings = Vec::new();
@@ -258,16 +241,13 @@ impl HaService for Service {
     async fn remove_resource(
         &self,
         request: Request<api::RemoveResourceRequest>,
-    ) -> Result<Response<api::RemoveResourceResponse>, Status> {
+    ) -> Reply<api::RemoveResourceResponse> {
         let api::RemoveResourceRequest { sid, keep_in_rules } = request.into_inner();
         edit::remove_resource(&self.store, self.resolve(&sid).await?, keep_in_rules).await?;
         Ok(Response::new(api::RemoveResourceResponse {}))
     }
 
-    async fn list_groups(
-        &self,
-        _: Request<api::ListGroupsRequest>,
-    ) -> Result<Response<api::ListGroupsResponse>, Status> {
+    async fn list_groups(&self, _: Request<api::ListGroupsRequest>) -> Reply<api::ListGroupsResponse> {
         let text = self.store.text(groups::PATH).await?;
         let read = Groups::parse(&text);
         let groups = read.unwrap_or_else(|_| self.views.borrow().snapshot.files.groups().clone());
@@ -276,10 +256,7 @@ impl HaService for Service {
         Ok(Response::new(api::ListGroupsResponse { groups: all.collect(), digest: edit::digest(&text) }))
     }
 
-    async fn set_group(
-        &self,
-        request: Request<api::SetGroupRequest>,
-    ) -> Result<Response<api::SetGroupResponse>, Status> {
+    async fn set_group(&self, request: Request<api::SetGroupRequest>) -> Reply<api::SetGroupResponse> {
         let api::SetGroupRequest { name, settings, add, digest } = request.into_inner();
         let nodes = settings.iter().find(|setting| setting.key == "nodes");
         for node in groups::nodes(nodes.map_or("", |nodes| &nodes.value)).keys() {
@@ -297,47 +274,33 @@ impl HaService for Service {
     async fn remove_group(
         &self,
         request: Request<api::RemoveGroupRequest>,
-    ) -> Result<Response<api::RemoveGroupResponse>, Status> {
+    ) -> Reply<api::RemoveGroupResponse> {
         let name = request.into_inner().name;
         let resources = self.resources().await?;
         edit::update(&self.store, groups::PATH, |text| edit::remove_group(text, &name, &resources)).await?;
         Ok(Response::new(api::RemoveGroupResponse {}))
     }
 
-    async fn list_rules(
-        &self,
-        _: Request<api::ListRulesRequest>,
-    ) -> Result<Response<api::ListRulesResponse>, Status> {
+    async fn list_rules(&self, _: Request<api::ListRulesRequest>) -> Reply<api::ListRulesResponse> {
         let text = self.store.text(HA_RULES).await?;
         let rules = self.rule_context().await?.list(&text)?;
         Ok(Response::new(api::ListRulesResponse { rules, digest: edit::digest(&text) }))
     }
 
-    async fn set_rule(
-        &self,
-        request: Request<api::SetRuleRequest>,
-    ) -> Result<Response<api::SetRuleResponse>, Status> {
+    async fn set_rule(&self, request: Request<api::SetRuleRequest>) -> Reply<api::SetRuleResponse> {
         let (request, context) = (request.into_inner(), self.rule_context().await?);
         edit::update(&self.store, HA_RULES, |text| context.set(text, &request)).await?;
         Ok(Response::new(api::SetRuleResponse {}))
     }
 
-    async fn remove_rule(
-        &self,
-        request: Request<api::RemoveRuleRequest>,
-    ) -> Result<Response<api::RemoveRuleResponse>, Status> {
+    async fn remove_rule(&self, request: Request<api::RemoveRuleRequest>) -> Reply<api::RemoveRuleResponse> {
         let api::RemoveRuleRequest { name, digest } = request.into_inner();
         edit::update(&self.store, HA_RULES, |text| rules::remove(text, &name, &digest)).await?;
         Ok(Response::new(api::RemoveRuleResponse {}))
     }
 
-    async fn command(
-        &self,
-        request: Request<api::CommandRequest>,
-    ) -> Result<Response<api::CommandResponse>, Status> {
-        let Some(command) = request.into_inner().command else {
-            return Err(Error::MissingCommand.into());
-        };
+    async fn command(&self, request: Request<api::CommandRequest>) -> Reply<api::CommandResponse> {
+        let command = request.into_inner().command.ok_or(Error::MissingCommand)?;
         let along = match command {
             Command::Migrate(to) => self.request_move(to, true).await?,
             Command::Relocate(to) => self.request_move(to, false).await?,

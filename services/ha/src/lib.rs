@@ -91,48 +91,41 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     }
     // The tasks outlive the shutdown signal until the driver has dealt with the guests.
     let drained = CancellationToken::new();
-    let store = store::Store::new(&daemon.root);
+    let (root, name) = (daemon.root.clone(), daemon.node.name.to_string());
+    let store = store::Store::new(&root);
     let (snapshot_sender, snapshots) = watch::channel(Arc::default());
     let (cluster_sender, clusters) = watch::channel(Arc::default());
     let (process_sender, processes) = watch::channel(None);
     let (view_sender, views) = watch::channel(status::StatusView::default());
     let (mirrored_sender, mirrored) = watch::channel(0);
     let (agent_change_sender, agent_changes) = watch::channel(());
-    let models = model::Models::new(
-        daemon.node.name.to_string(),
-        store.clone(),
-        snapshots.clone(),
-        mirrored,
-        clusters.clone(),
-    );
-    let placement = placement::Service::new(&daemon.root, models.clone());
+    let models =
+        model::Models::new(name.clone(), store.clone(), snapshots.clone(), mirrored, clusters.clone());
+    let placement = placement::Service::new(&root, models.clone());
     let server = Server::new(&daemon).service(PlacementServiceServer::new(placement.clone()));
-    let check = findings::Check::new(daemon.node.name.to_string(), views.clone());
+    let check = findings::Check::new(name.clone(), views.clone());
     let server = server.findings(move || check.clone().run());
     let health = server.health();
-    let service = grpc::Service::new(
-        store.clone(),
+    let service = grpc::Service {
+        store: store.clone(),
         views,
-        models.clone(),
-        processes.clone(),
-        lease_file::LeaseFile::new(&daemon.root),
-        placement.clone(),
-    );
-    let recorder = quorate_task::Recorder::new(&daemon.root, daemon.node.name.as_str(), NAME);
+        models: models.clone(),
+        processes: processes.clone(),
+        lease: lease_file::LeaseFile::new(&root),
+        placement: placement.clone(),
+    };
+    let recorder = quorate_task::Recorder::new(&root, &name, NAME);
     let service = recorder.wrap(Arc::new(tasks::LongMethods), HaServiceServer::new(service));
     let mover = maintenance::Service {
-        name: daemon.node.name.to_string(),
+        name: name.clone(),
         store: store.clone(),
         models: models.clone(),
         placement: placement.clone(),
-        preflight: maintenance::Preflight::new(&daemon.root),
+        preflight: maintenance::Preflight::new(&root),
     };
     let mover = recorder.wrap(Arc::new(maintenance::LongMethods), MaintenanceServiceServer::new(mover));
-    let evacuations = maintenance::Evacuations {
-        root: daemon.root.clone(),
-        models: models.clone(),
-        shutdown: drained.clone(),
-    };
+    let evacuations =
+        maintenance::Evacuations { root: root.clone(), models: models.clone(), shutdown: drained.clone() };
     let server = server.service(MoverServiceServer::new(evacuations));
     let server = server.service(mover).service(service).bind(&daemon.socket())?;
     // No task of had is resumable.
@@ -142,7 +135,6 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     health.set("quorate.ha.v1.MoverService", true).await;
     health.set("quorate.ha.v1.PlacementService", true).await;
     let (watchdog, watchdog_link) = watchdog::Watchdog::attach(&daemon).await?;
-    let (root, name) = (daemon.root.clone(), daemon.node.name.to_string());
     let metrics = daemon.metrics.register(metrics::HaMetrics::register);
     let planner = planner::Planner {
         name: name.clone(),

@@ -18,7 +18,7 @@ struct StateLabel {
 }
 
 /// Metrics of had, prefix `ha_`. Every label value is initialized to 0.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct HaMetrics {
     lease: Gauge<f64, AtomicU64>,
     lifetime: Gauge<f64, AtomicU64>,
@@ -28,12 +28,7 @@ pub(crate) struct HaMetrics {
 
 impl HaMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
-        let new = Self {
-            lease: Gauge::default(),
-            lifetime: Gauge::default(),
-            services: Family::default(),
-            fenced: Counter::default(),
-        };
+        let new = Self::default();
         new.services(&ManagerStatus::default());
         let registry = registry.sub_registry_with_prefix("ha");
         let lease =

@@ -13,7 +13,7 @@ use prost::Message as _;
 use quorate_client::Event;
 use quorate_daemon::{
     client::{DEADLINE, deadline},
-    clock,
+    clock, status,
 };
 use quorate_proto::{
     config::v1::FetchRequest,
@@ -139,13 +139,7 @@ impl Models {
         if timeout(MIRROR_WAIT, ready).await.is_err() {
             let message = "had has not read the config store and the members yet; retry in a moment";
             let node = [("node", self.shared.name.as_str())];
-            return Err(quorate_daemon::status::error(
-                Code::Unavailable,
-                Reason::PlacementUnavailable,
-                message,
-                node,
-            )
-            .into());
+            return Err(status::error(Code::Unavailable, Reason::PlacementUnavailable, message, node).into());
         }
         Ok(())
     }
@@ -248,14 +242,9 @@ fn is_reusable(facts: &Facts, age: Duration, members: &BTreeSet<String>) -> bool
 fn guest_facts(guest: &GuestResource) -> Option<(u32, GuestFacts)> {
     let measured = guest.usage.filter(|usage| usage.memory_used_bytes > 0)?;
     let usage = Usage { cpus: measured.cpu * f64::from(guest.cpus), memory: measured.memory_used_bytes };
-    Some((
-        guest.vmid,
-        GuestFacts {
-            usage,
-            is_settled: measured.uptime_seconds >= SETTLED_AFTER,
-            is_measured: measured.uptime_seconds >= MEASURED_AFTER,
-        },
-    ))
+    let is_settled = measured.uptime_seconds >= SETTLED_AFTER;
+    let is_measured = measured.uptime_seconds >= MEASURED_AFTER;
+    Some((guest.vmid, GuestFacts { usage, is_settled, is_measured }))
 }
 
 fn node_facts(report: Report) -> Option<NodeFacts> {

@@ -131,11 +131,8 @@ impl Planner {
         decisions: Vec<String>,
         lease: Duration,
     ) -> impl Future<Output = Option<String>> + Send + use<> {
-        let (store, metrics, mut snapshots) = (
-            self.store.with_write_timeout(times::write_timeout(lease)),
-            self.metrics.clone(),
-            self.snapshots.clone(),
-        );
+        let store = self.store.with_write_timeout(times::write_timeout(lease));
+        let (metrics, mut snapshots) = (self.metrics.clone(), self.snapshots.clone());
         async move {
             let mut size_error = None;
             match store.transact(&edits).await {
@@ -152,9 +149,7 @@ impl Planner {
             // A round on the same files would repeat the transaction.
             let has_changed =
                 |snapshot: &Arc<Snapshot>| snapshot.files.version(MANAGER) != files.version(MANAGER);
-            let _ =
-                tokio::time::timeout(RESULT_WAIT, async { snapshots.wait_for(has_changed).await.is_ok() })
-                    .await;
+            let _ = tokio::time::timeout(RESULT_WAIT, snapshots.wait_for(has_changed)).await;
             size_error
         }
     }

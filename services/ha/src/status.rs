@@ -100,25 +100,23 @@ impl StatusView {
             nodes,
             takeover: duration(times::takeover(slowest)),
             ring_worst_case: duration(cluster.ring_worst_case()),
-            mistakes: snapshot
-                .config_errors
-                .values()
-                .cloned()
-                .chain(self.rule_errors.iter().cloned())
-                .chain(snapshot.files.newer().map(|newer| newer.to_string()))
-                .chain(
-                    [
-                        cluster.timeout_warning(),
-                        cluster.two_node_warning(),
-                        self.lease_warning(),
-                        self.disarm_warning(),
-                    ]
-                    .into_iter()
-                    .flatten()
-                    .filter(|_| !snapshot.files.resources().is_empty()),
-                )
-                .collect(),
+            mistakes: self.mistakes(),
         }
+    }
+
+    /// The errors in the HA files, and the warnings about the cluster if it has HA resources.
+    fn mistakes(&self) -> Vec<String> {
+        let Self { snapshot, cluster, rule_errors, .. } = self;
+        let mut all: Vec<String> =
+            snapshot.config_errors.values().chain(rule_errors.iter()).cloned().collect();
+        all.extend(snapshot.files.newer().map(|newer| newer.to_string()));
+        if !snapshot.files.resources().is_empty() {
+            all.extend(cluster.timeout_warning());
+            all.extend(cluster.two_node_warning());
+            all.extend(self.lease_warning());
+            all.extend(self.disarm_warning());
+        }
+        all
     }
 
     fn lease_warning(&self) -> Option<String> {

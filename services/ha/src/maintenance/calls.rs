@@ -31,7 +31,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(180);
 const POWER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The events of one migration.
-pub(super) type Events = BoxStream<'static, Result<MigrateResponse, Status>>;
+pub(crate) type Events = BoxStream<'static, Result<MigrateResponse, Status>>;
 
 #[derive(Clone)]
 pub(super) struct Caller {
@@ -115,7 +115,7 @@ impl Caller {
 }
 
 /// Reports the progress of a migration until it ends.
-pub(super) async fn follow(mut events: Events, mut report: impl FnMut(Progress)) -> Result<Ended, Status> {
+pub(crate) async fn follow(mut events: Events, mut report: impl FnMut(Progress)) -> Result<Ended, Status> {
     while let Some(response) = events.try_next().await? {
         match response.event {
             Some(Event::Progress(progress)) => report(progress),
@@ -127,7 +127,7 @@ pub(super) async fn follow(mut events: Events, mut report: impl FnMut(Progress))
 }
 
 /// VMs migrate live with their local disks, and containers are restarted.
-pub(super) fn migrate_request(vmid: u32, target: String, hand_to_ha: bool) -> MigrateRequest {
+pub(crate) fn migrate_request(vmid: u32, target: String, hand_to_ha: bool) -> MigrateRequest {
     let (online, with_local_disks, restart) = (true, true, true);
     MigrateRequest { vmid, target, online, with_local_disks, restart, hand_to_ha, ..Default::default() }
 }

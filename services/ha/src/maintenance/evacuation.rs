@@ -165,12 +165,8 @@ impl Run {
             ..migrate_request(vmid, target, false)
         };
         let events = self.cancellable(vmid, self.caller.start(request)).await;
-        self.follow(
-            vmid,
-            events.map_err(|status| failure(&explained(&self.root, "migrationd", status)))?,
-            false,
-        )
-        .await
+        let events = events.map_err(|status| failure(&explained(&self.root, "migrationd", status)))?;
+        self.follow(vmid, events, false).await
     }
 
     async fn watch(&self, vmid: u32, is_quiet: bool) -> Result<Migrated, Failure> {
@@ -212,12 +208,8 @@ impl Run {
             return result;
         }
         // This fails if the migration has ended or is already committed; the step reports that.
-        let _ = self
-            .caller
-            .migrations
-            .clone()
-            .cancel(on_behalf(deadline(CancelRequest { vmid }, DEADLINE)))
-            .await;
+        let request = on_behalf(deadline(CancelRequest { vmid }, DEADLINE));
+        let _ = self.caller.migrations.clone().cancel(request).await;
         step.await
     }
 

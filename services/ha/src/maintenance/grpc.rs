@@ -17,7 +17,12 @@ use super::{
     preflight::{self, Immovable},
     rejected, status,
 };
-use crate::{error::Error, model::Models, placement::convert, store::Store};
+use crate::{
+    error::{Error, Reply},
+    model::Models,
+    placement::convert,
+    store::Store,
+};
 
 /// The interval at which a waiting call reads the file.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -26,7 +31,6 @@ const MOVES: (usize, usize) = (10, 100);
 /// The most guests that an error names.
 const NAMED_MAX: usize = 10;
 
-type Reply<T> = Result<Response<T>, Status>;
 /// The guests that a call waits for, and its result once there is one.
 type Observation = (Vec<(u32, Progress)>, Option<Result<(), String>>);
 
@@ -201,25 +205,17 @@ impl MaintenanceService for Service {
         warnings.iter().for_each(quorate_task::log);
         let request = move |view: &mover::View<'_>| {
             let immovable: &[u32] = &found.keys().copied().collect::<Vec<_>>();
-            let enabled = plan_drain(
-                view,
-                &Enable { node: &name, user: &user, via: &via, unplaced, immovable },
-                dry_run,
-            )?;
+            let enable = Enable { node: &name, user: &user, via: &via, unplaced, immovable };
+            let enabled = plan_drain(view, &enable, dry_run)?;
             if unplaced == Unplaced::Reject && !dry_run && !found.is_empty() {
                 return Err(cannot_migrate(&name, &found));
             }
-            let Enabled { edits, plan, was_enabled, stopped } = enabled;
+            let Enabled { edits, plan, was_enabled: already_enabled, stopped } = enabled;
             let plan = Some(with_immovable(&view.model(), &plan, &found));
+            let warnings = warnings.clone();
             Ok((
                 edits,
-                api::EnableMaintenanceResponse {
-                    plan,
-                    already_enabled: was_enabled,
-                    stopped,
-                    unchecked,
-                    warnings: warnings.clone(),
-                },
+                api::EnableMaintenanceResponse { plan, already_enabled, stopped, unchecked, warnings },
             ))
         };
         if dry_run {
@@ -304,20 +300,12 @@ impl MaintenanceService for Service {
                 ..convert::planned_move(&model, planned)
             };
             let moves = proposal.moves.iter().map(explained).collect();
-            Ok((
-                edits,
-                api::RebalanceResponse {
-                    moves,
-                    imbalance_before: proposal.before,
-                    imbalance_after: proposal.after,
-                    id,
-                },
-            ))
+            let (imbalance_before, imbalance_after) = (proposal.before, proposal.after);
+            Ok((edits, api::RebalanceResponse { moves, imbalance_before, imbalance_after, id }))
         };
         if !apply {
-            return Ok(Response::new(
-                decide(self.models.fresh().await?, request).await?.map_err(rejected)?.1,
-            ));
+            let (_, response) = decide(self.models.fresh().await?, request).await?.map_err(rejected)?;
+            return Ok(Response::new(response));
         }
         let response = commit(&self.models, &self.store, request).await?;
         if wait && response.id > 0 {

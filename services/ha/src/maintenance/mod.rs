@@ -8,7 +8,7 @@
 //! | `preflight.rs` | runs migrationd's checks on the plan of a drain |
 //! | `grpc.rs`, `status.rs` | `MaintenanceService` and its tasks; the file as API messages |
 
-mod calls;
+pub(crate) mod calls;
 mod driver;
 mod evacuation;
 mod grpc;
@@ -25,7 +25,10 @@ use ha_core::{
     mover::{self, Enable, Rejection, Unplaced},
 };
 pub(crate) use preflight::Preflight;
-use quorate_daemon::clock;
+use quorate_daemon::{
+    clock,
+    status::{error, plain, reason_of},
+};
 use quorate_formats::ha::maintenance::PATH;
 use quorate_proto::ha::v1::UnplacedGuest;
 use quorate_types::Reason;
@@ -44,6 +47,9 @@ use crate::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// The delay between those attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The reasons for which the mover cannot take a request.
+const MOVER_UNAVAILABLE: [Reason; 4] =
+    [Reason::NotInCluster, Reason::HaConfigMalformed, Reason::StateFormatNewer, Reason::PlacementUnavailable];
 
 fn core_view(view: &View) -> mover::View<'_> {
     let (nodes, members) = (&view.cluster.nodes, &view.cluster.members);
@@ -68,7 +74,7 @@ fn rejected(rejection: Rejection) -> Status {
         Rejection::Infeasible(_) => (Reason::PlanInfeasible, None),
         Rejection::Unavailable(_) => (Reason::RebalanceUnavailable, None),
     };
-    quorate_daemon::status::error(Code::FailedPrecondition, reason, message, path.map(|path| ("path", path)))
+    error(Code::FailedPrecondition, reason, message, path.map(|path| ("path", path)))
 }
 
 /// Commits the transaction of a request, which sees every request that was acknowledged before.
@@ -93,12 +99,7 @@ async fn commit<T: Send + 'static>(
             }
         } else if Instant::now() >= deadline {
             let message = "had has not caught up with the config store; nothing was changed, so retry";
-            return Err(quorate_daemon::status::plain(
-                Code::Unavailable,
-                Reason::PlacementUnavailable,
-                message,
-            )
-            .into());
+            return Err(plain(Code::Unavailable, Reason::PlacementUnavailable, message).into());
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -125,28 +126,15 @@ pub(crate) async fn command(
             Ok(Default::default())
         }
     };
-    let is_unavailable = |error: &Status| {
-        let reason = quorate_daemon::status::reason_of(error);
-        matches!(
-            reason,
-            Some(
-                Reason::NotInCluster
-                    | Reason::HaConfigMalformed
-                    | Reason::StateFormatNewer
-                    | Reason::PlacementUnavailable
-            )
-        )
-    };
     match commit(models, store, request).await.map_err(Status::from) {
         // The manager still moves the HA guests, and the mover adopts the request when it can.
-        Err(error) if is_unavailable(&error) => {
+        Err(error) if reason_of(&error).is_some_and(|reason| MOVER_UNAVAILABLE.contains(&reason)) => {
             let command = if enable {
                 manager::Command::EnableMaintenance
             } else {
                 manager::Command::DisableMaintenance
             };
-            let command = command(node.to_owned());
-            edit::update(store, manager::COMMANDS, |text| Ok(edit::add_command(text, &command))).await?;
+            edit::add_command(store, command(node.to_owned())).await?;
             Ok(Vec::new())
         }
         result => Ok(result?),

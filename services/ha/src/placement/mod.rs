@@ -33,7 +33,7 @@ use tonic::{Code, Request, Response, Status};
 
 pub(crate) use self::monitor::CapacityMetrics;
 use crate::{
-    error::Result,
+    error::{Reply, Result},
     model::{Models, View},
     store::Store,
 };
@@ -194,7 +194,7 @@ impl PlacementService for Service {
     async fn explain_guest(
         &self,
         request: Request<api::ExplainGuestRequest>,
-    ) -> Result<Response<api::ExplainGuestResponse>, Status> {
+    ) -> Reply<api::ExplainGuestResponse> {
         let request = request.into_inner();
         if Scenario::try_from(request.scenario).is_err() {
             return Err(status::invalid_field("scenario", format!("unknown value {}", request.scenario)));
@@ -202,10 +202,7 @@ impl PlacementService for Service {
         Ok(Response::new(self.explain(request).await?))
     }
 
-    async fn plan_drain(
-        &self,
-        request: Request<api::PlanDrainRequest>,
-    ) -> Result<Response<api::PlanDrainResponse>, Status> {
+    async fn plan_drain(&self, request: Request<api::PlanDrainRequest>) -> Reply<api::PlanDrainResponse> {
         let (request, view) = (request.into_inner(), self.models.fresh().await?);
         let plan = compute(move || answers::drain(&view.model(), &request)).await?;
         Ok(Response::new(api::PlanDrainResponse { plan: Some(plan) }))
@@ -214,7 +211,7 @@ impl PlacementService for Service {
     async fn get_capacity(
         &self,
         request: Request<api::GetCapacityRequest>,
-    ) -> Result<Response<api::GetCapacityResponse>, Status> {
+    ) -> Reply<api::GetCapacityResponse> {
         let request = request.into_inner();
         let is_summary = request.summary_only && request.node.is_empty();
         let view = if is_summary && request.cached {
@@ -233,10 +230,7 @@ impl PlacementService for Service {
         Ok(Response::new(api::GetCapacityResponse { required, ..response }))
     }
 
-    async fn check_start(
-        &self,
-        request: Request<api::CheckStartRequest>,
-    ) -> Result<Response<api::CheckStartResponse>, Status> {
+    async fn check_start(&self, request: Request<api::CheckStartRequest>) -> Reply<api::CheckStartResponse> {
         let (vmid, view) = (request.into_inner().vmid, self.models.fresh().await?);
         let required = view.inputs.inventory.datacenter().requires_failover_capacity();
         let is_exempt = awaits_restart(&view.snapshot.files, vmid);
