@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::try_join_all;
+use guestd_volumes::Error;
 use quorate_client::ConfigStore;
 use quorate_daemon::client::{DEADLINE, deadline};
 use quorate_formats::guest::creation::{self, Creation};
@@ -14,10 +15,7 @@ use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
 use tonic::{Code, Status};
 
-use crate::{
-    configured::{self, describe},
-    error::Error,
-};
+use crate::configured::{self, describe};
 
 /// Up to this many changed guests are read one by one; more are read with one call for all.
 const SINGLE_READS_MAX: usize = 32;

@@ -3,22 +3,23 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::join_all, stream::BoxStream};
-use guestd_volumes::Error as VolumeError;
+use guestd_volumes::Error;
 use quorate_daemon::{
     client::{DaemonChannel, daemon_channel, deadline},
     clock::now,
+    status,
+    telemetry::chain,
 };
 use quorate_proto::usage::v1::{
     self as api, Consolidation, Point, Timeframe, usage_service_client::UsageServiceClient,
     usage_service_server::UsageService,
 };
-use quorate_types::{NodeName, Vmid};
+use quorate_types::{NodeName, Reason, Vmid};
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::{
     Monitor,
-    error::Error,
     history::{self, Subject},
     interfaces, node,
 };
@@ -47,10 +48,8 @@ impl Service {
         timeframe: i32,
         consolidation: i32,
     ) -> Result<Vec<Point>, Status> {
-        let unknown = |field, number: i32| VolumeError::InvalidField {
-            field,
-            reason: format!("unknown value {number}"),
-        };
+        let unknown =
+            |field, number: i32| Error::InvalidField { field, reason: format!("unknown value {number}") };
         let timeframe = Timeframe::try_from(timeframe).map_err(|_| unknown("timeframe", timeframe))?;
         let consolidation =
             Consolidation::try_from(consolidation).map_err(|_| unknown("consolidation", consolidation))?;
@@ -76,6 +75,12 @@ impl Service {
     }
 }
 
+/// The VMID of a request.
+fn vmid(number: u32) -> Result<Vmid, Status> {
+    Vmid::try_from(number)
+        .map_err(|error| status::plain(Code::InvalidArgument, Reason::VmidInvalid, chain(&error)))
+}
+
 #[tonic::async_trait]
 impl UsageService for Service {
     type WatchResourcesStream = BoxStream<'static, Result<api::WatchResourcesResponse, Status>>;
@@ -98,7 +103,7 @@ impl UsageService for Service {
         &self,
         request: Request<api::GetGuestUsageRequest>,
     ) -> Reply<api::GetGuestUsageResponse> {
-        let vmid = Vmid::try_from(request.into_inner().vmid).map_err(Error::from)?;
+        let vmid = vmid(request.into_inner().vmid)?;
         Ok(Response::new(self.monitor.guest_usage(vmid).await?))
     }
 
@@ -128,7 +133,7 @@ impl UsageService for Service {
         request: Request<api::GetGuestHistoryRequest>,
     ) -> Reply<api::GetGuestHistoryResponse> {
         let request = request.into_inner();
-        let vmid = Vmid::try_from(request.vmid).map_err(Error::from)?;
+        let vmid = vmid(request.vmid)?;
         let mut points = self.points(Subject::Guest(vmid), request.timeframe, request.consolidation).await?;
         let mut unreachable_nodes = Vec::new();
         if request.local_only {

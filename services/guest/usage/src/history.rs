@@ -12,12 +12,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use guestd_volumes::Error;
 use prost_types::Timestamp;
 use quorate_proto::usage::v1::{Consolidation, Point, Timeframe};
 use quorate_state::Newer;
 use quorate_types::Vmid;
-
-use crate::error::Error;
 
 const MAGIC: &[u8; 8] = b"QRTUSAGE";
 const FORMAT: u32 = 1;

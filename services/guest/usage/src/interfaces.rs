@@ -2,14 +2,12 @@
 
 use std::{io, time::Duration};
 
+use guestd_volumes::Error;
 use quorate_program::Program;
 use quorate_proto::usage::v1::NetworkInterface;
 use serde_json::Value;
 
-use crate::{
-    error::Error,
-    node::{is_of_guest, is_physical},
-};
+use crate::node::{is_of_guest, is_physical};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -16,7 +16,6 @@
 mod catalog;
 mod configured;
 mod counters;
-mod error;
 mod grpc;
 mod history;
 mod host;
@@ -33,7 +32,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use guestd_container::Containers;
 use guestd_qemu::Vms;
 use guestd_volumes::{Node, Storages};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use quorate_daemon::Daemon;
 use quorate_formats::guest::VmConfig;
 use quorate_proto::{
@@ -70,19 +69,10 @@ struct Samples {
     storages: Vec<StorageResource>,
 }
 
-/// [`Samples`], shared with the metrics registry.
-#[derive(Debug, Clone)]
-struct SharedSamples(Arc<Mutex<Samples>>);
-
-impl SharedSamples {
-    fn lock(&self) -> MutexGuard<'_, Samples> {
-        self.0.lock()
-    }
-}
-
 /// This node's usage.
 pub struct Usage {
-    samples: SharedSamples,
+    /// Shared with the metrics registry.
+    samples: Arc<Mutex<Samples>>,
     history: History,
     catalog: tokio::sync::Mutex<Catalog>,
     /// Wakes the publisher after a new sample.
@@ -95,13 +85,14 @@ pub struct Usage {
 impl Usage {
     /// Takes the first sample of the node, so that there is never a time without one.
     pub fn new(daemon: &Daemon) -> Self {
-        let samples = SharedSamples(Arc::new(Mutex::new(Samples {
+        let samples = Arc::new(Mutex::new(Samples {
             node: NodeSample::take(daemon.root.as_path(), &counters::interfaces(), None),
             fingerprint: String::new(),
             guests: BTreeMap::new(),
             storages: Vec::new(),
-        })));
-        daemon.metrics.register(|registry| registry.register_collector(Box::new(samples.clone())));
+        }));
+        let collector = Box::new(metrics::Metrics(samples.clone()));
+        daemon.metrics.register(|registry| registry.register_collector(collector));
         Self {
             samples,
             history: History::new(daemon.state_dir().join("history")),

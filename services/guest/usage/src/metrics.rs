@@ -1,7 +1,8 @@
 //! The last samples as Prometheus metrics. A guest has series only while it runs on this node.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
+use parking_lot::Mutex;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric as _},
@@ -13,7 +14,7 @@ use prometheus_client::{
 };
 use quorate_proto::usage::v1::NodeUsage;
 
-use crate::{GuestSample, SharedSamples};
+use crate::{GuestSample, Samples};
 
 /// Name, type, help text and value of a metric.
 type Metric<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
@@ -50,9 +51,13 @@ const GUEST: [Metric<GuestSample>; 10] = [
     ("network_transmit_bytes", Counter, "Bytes sent by the guest", |sample| sample.usage.network_out_bytes as f64),
 ];
 
-impl Collector for SharedSamples {
+/// Encodes the samples on each scrape.
+#[derive(Debug)]
+pub(crate) struct Metrics(pub(crate) Arc<Mutex<Samples>>);
+
+impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let samples = self.lock();
+        let samples = self.0.lock();
         for (name, r#type, help, value) in NODE {
             let (name, value) = (format!("usage_node_{name}"), value(&samples.node.usage));
             let metric = encoder.encode_descriptor(&name, help, None, r#type)?;

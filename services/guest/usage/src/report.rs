@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::try_join_all;
+use guestd_volumes::Error;
 use prost::Message as _;
 use prost_types::Timestamp;
 use quorate_daemon::{
@@ -16,7 +17,7 @@ use quorate_proto::{
 use quorate_types::Vmid;
 use tonic::{Code, Status};
 
-use crate::{Monitor, error::Error, host::Host};
+use crate::{Monitor, host::Host};
 
 /// Guests in one value, which holds at most 32 KiB.
 const PAGE_GUESTS: usize = 256;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::{TryFutureExt as _, future::try_join_all};
 use guest_core::command_line::options_of;
-use guestd_volumes::Error as VolumeError;
+use guestd_volumes::Error;
 use quorate_client::ConfigStore;
 use quorate_daemon::page::page;
 use quorate_formats::{
@@ -23,7 +23,7 @@ use quorate_proto::usage::v1::{
 use quorate_types::{GuestKind, Vmid};
 use tonic::Status;
 
-use crate::{Monitor, configured::describe, error::Error};
+use crate::{Monitor, configured::describe};
 
 /// A resource before paging. A guest has only its configured fields.
 enum Entry {
@@ -59,7 +59,7 @@ impl Monitor {
     ) -> Result<ListResourcesResponse, Status> {
         if let Some(unknown) = request.types.iter().find(|number| !(1..=4).contains(*number)) {
             let reason = format!("unknown resource type {unknown}");
-            return Err(VolumeError::InvalidField { field: "types", reason }.into());
+            return Err(Error::InvalidField { field: "types", reason }.into());
         }
         let wants = |r#type: ResourceType| request.types.is_empty() || request.types.contains(&r#type.into());
         let wants_node = |node: &str| request.node.is_empty() || request.node == node;

@@ -12,6 +12,7 @@ use std::{
 
 use futures_util::future::join_all;
 use guestd_qemu::vm::Vm;
+use guestd_volumes::Error;
 use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_pki::{fingerprint::Fingerprint, identity};
 use quorate_proto::usage::v1::{GuestUsage, storage_resource};
@@ -27,7 +28,6 @@ use crate::{
     GuestSample, Monitor,
     configured::describe,
     counters::{self, Counters, Interfaces},
-    error::Error,
     history::{History, Subject},
     node::{self, NodeSample},
 };
