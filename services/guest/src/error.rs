@@ -5,6 +5,7 @@ use std::{io, path::PathBuf};
 use guestd_qemu::qmp::QmpError;
 use guestd_registry::error::{Class, KeyError};
 use guestd_volumes::block::nbd::NbdError;
+use quorate_formats::guest::config::ConfigError;
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
@@ -223,6 +224,11 @@ impl Error {
         RegistryError::InvalidField { field, reason: reason.into() }.into()
     }
 
+    /// A failure of this guest whose message is written where it occurs.
+    pub(crate) fn of_guest(vmid: Vmid, code: Code, reason: Reason, message: String) -> Self {
+        quorate_daemon::status::error(code, reason, message, [("vmid", vmid.to_string())]).into()
+    }
+
     /// For `map_err`: names the key in an error about its volume or its storage.
     pub(crate) fn about_key<E: Into<Self>>(key: &str) -> impl Fn(E) -> Self {
         move |error| match error.into() {
@@ -234,6 +240,11 @@ impl Error {
     /// For `map_err`: a setting of this guest that cannot be used.
     pub(crate) fn setting(vmid: Vmid) -> impl Fn(KeyError) -> Self {
         move |error| HostError::setting(vmid)(error).into()
+    }
+
+    /// For `map_err`: a configuration of this guest that cannot be parsed.
+    pub(crate) fn syntax(vmid: Vmid) -> impl Fn(ConfigError) -> Self {
+        move |source| RegistryError::ConfigSyntax { vmid: vmid.get(), source }.into()
     }
 
     /// For `map_err`: why a key of a container cannot take effect.

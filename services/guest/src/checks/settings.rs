@@ -8,6 +8,7 @@ use quorate_formats::{
     guest::{
         VmConfig,
         drive::Slot,
+        keys::KeyError,
         references::{self, Target},
         settings::{self, Finding, REFERENCE},
     },
@@ -21,7 +22,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::advice;
 use crate::{
-    error::{Error, HostError, VolumeError},
+    error::{Error, VolumeError},
     guests::Guests,
 };
 
@@ -32,7 +33,7 @@ pub(crate) fn check(vmid: Vmid, kind: GuestKind, config: &VmConfig) -> Result<()
     let Some(first) = rejected.next() else { return Ok(()) };
     let others: String = rejected.map(|finding| format!("; {finding}")).collect();
     let reason = format!("{}{others}; remove or change each such setting ({REFERENCE})", first.reason);
-    Err(HostError::InvalidSetting { vmid: vmid.get(), key: first.key.clone(), reason }.into())
+    Err(Error::setting(vmid)(KeyError { key: first.key.clone(), reason }))
 }
 
 /// The warnings about keys that were just set.
@@ -112,12 +113,7 @@ async fn check_storage_types(
             && let Some(name) = reference.storage()
             && let Err(error @ VolumeError::StorageUnusable { .. }) = guests.storages.storage(name).await
         {
-            return Err(HostError::InvalidSetting {
-                vmid: vmid.get(),
-                key: reference.key,
-                reason: error.to_string(),
-            }
-            .into());
+            return Err(Error::setting(vmid)(KeyError { key: reference.key, reason: error.to_string() }));
         }
     }
     Ok(())

@@ -17,7 +17,7 @@ use tracing::Instrument as _;
 use super::{ResponseStream, Service, vmid};
 use crate::{
     checks::access::Access,
-    error::{Error, RegistryError},
+    error::Error,
     guests::Task,
     jobs::single,
     ops::{
@@ -26,7 +26,7 @@ use crate::{
             retention::manual,
             stream::{Inlet, Outlet},
         },
-        kind_of, restore,
+        kind_of, restore, timeout_or,
     },
 };
 
@@ -36,10 +36,6 @@ const DATA_CAPACITY: usize = 8;
 const READER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Longer, since no running guest waits, and the zeros of a large disk compress to nothing.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(1800);
-
-fn timeout_or(milliseconds: u64, default: Duration) -> Duration {
-    if milliseconds == 0 { default } else { Duration::from_millis(milliseconds) }
-}
 
 impl Service {
     /// Runs `work` as a task. A slow reader may miss its events, but nothing that it sends itself.
@@ -111,10 +107,9 @@ impl ArchiveService for Service {
         let first = messages.message().await?.unwrap_or_default();
         let (kind, idle_timeout) =
             (kind_of(first.r#type()), timeout_or(first.idle_timeout_ms, WRITER_TIMEOUT));
-        let options = first.options.filter(|options| options.archive.is_empty()).ok_or_else(|| {
-            let reason = "expected in the first message, without 'archive'".to_owned();
-            RegistryError::InvalidField { field: "options", reason }
-        })?;
+        let options = first.options.filter(|options| options.archive.is_empty());
+        let options = options
+            .ok_or_else(|| Error::invalid("options", "expected in the first message, without 'archive'"))?;
         let vmid = vmid(options.vmid)?;
         let rest = messages.map(|message| message.map(|message| message.data));
         let inlet = Inlet { chunks: Box::pin(tokio_stream::once(Ok(first.data)).chain(rest)), idle_timeout };

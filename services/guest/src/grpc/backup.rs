@@ -51,7 +51,7 @@ impl BackupService for Service {
         let event = |event| api::RestoreResponse { event: Some(event), vmid: 0 };
         Ok(stream_task(event, move |progress| async move {
             let task = Task::begin(&guests, vmid, progress)?;
-            restore::restore(&guests, &task, GuestKind::Vm, &request, access).await?;
+            restore::restore(&guests, &task, GuestKind::Vm, &request, access, None).await?;
             Ok(api::RestoreResponse { event: None, vmid: vmid.get() })
         }))
     }

@@ -33,13 +33,8 @@ impl CatalogService for Service {
         Ok(stream_download(
             |download| api::DownloadImageResponse { download: Some(download), ..Default::default() },
             |report| async move {
-                catalog::download(
-                    &contents,
-                    request,
-                    &*report,
-                    quorate_task::cancellation().cancelled_owned(),
-                )
-                .await
+                let cancelled = quorate_task::cancellation().cancelled_owned();
+                catalog::download(&contents, request, &*report, cancelled).await
             },
         ))
     }

@@ -70,7 +70,7 @@ impl ContainerService for Service {
         let event = |event| api::RestoreContainerResponse { event: Some(event), vmid: 0 };
         Ok(stream_task(event, move |progress| async move {
             let task = Task::begin(&guests, Vmid::try_from(request.vmid)?, progress)?;
-            restore::restore(&guests, &task, GuestKind::Container, &request, access).await?;
+            restore::restore(&guests, &task, GuestKind::Container, &request, access, None).await?;
             Ok(api::RestoreContainerResponse { event: None, vmid: request.vmid })
         }))
     }

@@ -21,7 +21,7 @@ use crate::{
         cloud_init::{cloud_init_data, update_cloud_init},
         configure::{self, change::apply_pending, view::view_config},
         create,
-        disk::rescan,
+        disk::{rescan, resize::resize},
         migrate::mobility,
         power::{self, bulk::Bulk, control, vm::next_command_line},
         recover::{self, OfflineGuest},
@@ -104,13 +104,8 @@ impl GuestService for Service {
         let (access, request) = (Access::of(&request), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         if let Some(guest) = self.offline(is_redirected, vmid, request.r#type()).await? {
-            return Ok(Response::new(configure::view::view(
-                vmid,
-                guest.node,
-                guest.loaded,
-                &request,
-                access,
-            )?));
+            let config = configure::view::view(vmid, guest.node, guest.loaded, &request, access)?;
+            return Ok(Response::new(config));
         }
         Ok(Response::new(view_config(&self.guests, vmid, &request, access).await?))
     }
@@ -245,7 +240,10 @@ impl GuestService for Service {
     ) -> Result<Response<api::ResizeDiskResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        run_to_completion(async move { configure::resize_disk(&guests, vmid, request).await }).await
+        run_to_completion(async move {
+            Ok(api::ResizeDiskResponse { virtual_bytes: resize(&guests, vmid, &request).await? })
+        })
+        .await
     }
 
     async fn create_snapshot(
@@ -344,7 +342,7 @@ impl GuestService for Service {
         let output = match request.command {
             Some(Command::Human(line)) => monitor::human_monitor(&vm, &line).await.map_err(Error::from)?,
             Some(Command::Qmp(command)) => monitor::qmp_monitor(&vm, &command).await.map_err(Error::from)?,
-            None => return Err(quorate_daemon::status::invalid_field("command", "a command is required")),
+            None => return Err(status::invalid_field("command", "a command is required")),
         };
         Ok(Response::new(api::MonitorResponse { output }))
     }
@@ -410,7 +408,7 @@ impl GuestService for Service {
         let arguments = match request.arguments.as_str() {
             "" => serde_json::Map::new(),
             text => serde_json::from_str(text)
-                .map_err(|_| quorate_daemon::status::invalid_field("arguments", "expected a JSON object"))?,
+                .map_err(|_| status::invalid_field("arguments", "expected a JSON object"))?,
         };
         let vm = self.running_vm(vmid, Intent::Observe, Caller::USER).await?;
         let result = agent::call(&vm, &request.command, arguments.into()).await.map_err(Error::from)?;
@@ -433,9 +431,8 @@ impl GuestService for Service {
         request: Request<api::GetMobilityRequest>,
     ) -> Result<Response<api::GetMobilityResponse>, Status> {
         let request = request.into_inner();
-        Ok(Response::new(
-            mobility::mobility(&self.guests, self.guest(request.vmid, request.r#type()).await?).await?,
-        ))
+        let vmid = self.guest(request.vmid, request.r#type()).await?;
+        Ok(Response::new(mobility::mobility(&self.guests, vmid).await?))
     }
 
     type StartAllStream = ResponseStream<api::StartAllResponse>;

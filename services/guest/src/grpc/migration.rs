@@ -40,13 +40,7 @@ impl MigrationSupportService for Service {
         run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
             if !request.owner.is_empty() && request.owner != guests.node {
-                migrate::target::abort_for_offline_source(
-                    &guests,
-                    vmid,
-                    &request.migration_id,
-                    &request.owner,
-                )
-                .await?;
+                migrate::target::abort_for_offline_source(&guests, &request).await?;
                 return Ok(api::EndMigrationResponse::default());
             }
             migrate::source::end_migration(&guests, vmid, &request.migration_id).await?;
@@ -69,14 +63,7 @@ impl MigrationSupportService for Service {
         request: Request<api::StopIncomingRequest>,
     ) -> Result<Response<api::StopIncomingResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        run_to_completion(async move {
-            let stopped =
-                migrate::target::stop_incoming(&guests, Vmid::try_from(request.vmid)?, &request.migration_id)
-                    .await?;
-            let (was_running, stderr) = stopped;
-            Ok(api::StopIncomingResponse { was_running, stderr })
-        })
-        .await
+        run_to_completion(async move { migrate::target::stop_incoming(&guests, &request).await }).await
     }
 
     async fn commit(
@@ -84,19 +71,7 @@ impl MigrationSupportService for Service {
         request: Request<api::CommitRequest>,
     ) -> Result<Response<api::CommitResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        run_to_completion(async move {
-            let vmid = Vmid::try_from(request.vmid)?;
-            let version = migrate::source::commit(
-                &guests,
-                vmid,
-                &request.migration_id,
-                &request.target,
-                &request.volumes,
-            )
-            .await?;
-            Ok(api::CommitResponse { version })
-        })
-        .await
+        run_to_completion(async move { migrate::source::commit(&guests, &request).await }).await
     }
 
     async fn get_owner(
@@ -115,14 +90,7 @@ impl MigrationSupportService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
-            migrate::target::resume(
-                &guests,
-                vmid,
-                &request.migration_id,
-                request.stay_paused,
-                request.keep_lock,
-            )
-            .await?;
+            migrate::target::resume(&guests, vmid, &request).await?;
             clean_up_snapshots(&guests.replication, vmid);
             Ok(api::ResumeResponse { status: Some(guests.status(vmid).await?) })
         })
@@ -134,14 +102,7 @@ impl MigrationSupportService for Service {
         request: Request<api::ReleaseSourceRequest>,
     ) -> Result<Response<api::ReleaseSourceResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        run_to_completion(async move {
-            let vmid = Vmid::try_from(request.vmid)?;
-            let api::ReleaseSourceRequest { migration_id, nocheck, free_volumes, .. } = request;
-            let (was_running, left_over) =
-                release_source(&guests, vmid, &migration_id, nocheck, &free_volumes).await?;
-            Ok(api::ReleaseSourceResponse { was_running, left_over })
-        })
-        .await
+        run_to_completion(async move { release_source(&guests, &request).await }).await
     }
 
     type QmpStream = ResponseStream<api::QmpResponse>;

@@ -11,7 +11,7 @@ use guestd_qemu::{
 use guestd_registry::engine::space;
 use guestd_replication::migration::before_mirror;
 use prost_types::Timestamp;
-use quorate_daemon::telemetry::chain;
+use quorate_daemon::{status::invalid_field, telemetry::chain};
 use quorate_proto::guest::v1::{
     QmpRequest, QmpResponse,
     qmp_request::{Attach, Command, Request as RequestKind},
@@ -31,6 +31,7 @@ use crate::{
     ops::{
         disk::live_copy,
         migrate::{self, fd_passing::PassedSocket, flush},
+        timeout_or,
     },
 };
 
@@ -55,7 +56,7 @@ pub(super) async fn open(
     mut requests: Streaming<QmpRequest>,
 ) -> Result<ResponseStream<QmpResponse>, Status> {
     let Some(QmpRequest { request: Some(RequestKind::Attach(attach)) }) = requests.message().await? else {
-        return Err(quorate_daemon::status::invalid_field("attach", "the first request must be 'attach'"));
+        return Err(invalid_field("attach", "the first request must be 'attach'"));
     };
     let vm = find(&guests, &attach).await?;
     let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
@@ -114,7 +115,7 @@ async fn relay(
                     tokio::spawn(execute(guests.clone(), vm.clone(), command, responses.clone(), ended.clone()));
                     continue;
                 }
-                Some(Ok(_)) => Err(quorate_daemon::status::invalid_field("command", "expected a command")),
+                Some(Ok(_)) => Err(invalid_field("command", "expected a command")),
                 Some(Err(_)) | None => return,
             },
             event = events.recv() => match event {
@@ -224,7 +225,7 @@ async fn execute(
     ended: CancellationToken,
 ) {
     let Command { id, execute, arguments, oob, timeout_ms } = command;
-    let timeout = if timeout_ms == 0 { COMMAND_TIMEOUT } else { Duration::from_millis(timeout_ms) };
+    let timeout = timeout_or(timeout_ms, COMMAND_TIMEOUT);
     let arguments = if arguments.is_empty() { Ok(Value::Null) } else { serde_json::from_str(&arguments) };
     let connection = if oob { &vm.oob } else { &vm.qmp };
     let result = match arguments {
@@ -239,10 +240,8 @@ async fn execute(
             let reject = |error| step_error(&execute, error);
             let run = async {
                 if execute == MIRROR {
-                    before_mirror(&guests.replication, &vm, &arguments, &ended)
-                        .await
-                        .map_err(Error::from)
-                        .map_err(reject)?;
+                    let prepared = before_mirror(&guests.replication, &vm, &arguments, &ended).await;
+                    prepared.map_err(|error| reject(error.into()))?;
                     mirror::begin(&vm, arguments).await.map_err(|error| reject(error.into()))?;
                     return Ok(serde_json::json!({}));
                 }
@@ -254,9 +253,7 @@ async fn execute(
             run.await
         }
         Err(_) => {
-            return drop(
-                responses.send(Err(quorate_daemon::status::invalid_field("arguments", "invalid JSON"))).await,
-            );
+            return drop(responses.send(Err(invalid_field("arguments", "invalid JSON"))).await);
         }
     };
     let outcome = match result {

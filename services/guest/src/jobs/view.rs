@@ -16,11 +16,7 @@ use quorate_formats::{
 };
 use quorate_types::Vmid;
 
-use crate::{
-    error::{Error, RegistryError},
-    guests::Guests,
-    ops::configure::change::digest,
-};
+use crate::{error::Error, guests::Guests, ops::configure::change::digest};
 
 /// The record of a guest that has none.
 static EMPTY: Record = Record { jobs: BTreeMap::new() };
@@ -43,10 +39,7 @@ pub(super) struct Records(BTreeMap<Vmid, (u64, Option<Record>)>);
 pub(super) async fn pool_members(guests: &Guests, pool: &str) -> Result<BTreeSet<Vmid>, Error> {
     let users =
         UserConfig::parse(&guests.store.get(USER_CFG).await?.map(|file| file.content).unwrap_or_default());
-    let unknown = || RegistryError::InvalidField {
-        field: "pool",
-        reason: format!("pool '{}' does not exist", excerpt(pool)),
-    };
+    let unknown = || Error::invalid("pool", format!("pool '{}' does not exist", excerpt(pool)));
     Ok(users.pool(pool).ok_or_else(unknown)?.iter().filter_map(|vmid| vmid.parse().ok()).collect())
 }
 

@@ -32,10 +32,17 @@ mod status;
 mod steps;
 pub(crate) mod supervisor;
 
+use std::time::Duration;
+
 use quorate_proto::guest::v1::GuestType;
 use quorate_types::GuestKind;
 
 /// The kind of guest that a request means. One without a type means a VM.
 pub(crate) fn kind_of(wanted: GuestType) -> GuestKind {
     if wanted == GuestType::Container { GuestKind::Container } else { GuestKind::Vm }
+}
+
+/// The timeout of a request, in which 0 stands for the default.
+pub(crate) fn timeout_or(milliseconds: u64, default: Duration) -> Duration {
+    if milliseconds == 0 { default } else { Duration::from_millis(milliseconds) }
 }

@@ -108,7 +108,7 @@ pub(crate) async fn set_offline_config(
     let (vmid, loaded) = (guest.vmid, &guest.loaded);
     let SetConfigRequest { entries, delete, revert, .. } = request;
     access.check_set_on(guests, request, loaded).await?;
-    check_changes(loaded, entries, delete, revert)?;
+    check_changes(loaded, request)?;
     let deletes_volumes = request.delete_volumes || request.volume_deletion() != VolumeDeletion::Unspecified;
     let removed =
         delete.iter().filter(|key| *key == "template" || (deletes_volumes && references::is_volume_key(key)));
@@ -283,10 +283,7 @@ async fn prepare_takeover(
             obstacles.join("; "),
             tool(kind)
         );
-        let metadata = [("vmid", vmid.to_string())];
-        return Err(
-            status::error(Code::FailedPrecondition, Reason::GuestNotRecoverable, message, metadata).into()
-        );
+        return Err(Error::of_guest(vmid, Code::FailedPrecondition, Reason::GuestNotRecoverable, message));
     }
     templates::check_startable(guests, vmid, config).await?;
     Ok(warnings)

@@ -85,28 +85,28 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
             tar::create(stage, (text.as_bytes(), &rules), &exclusions, &mut relay, &mut throttle)
                 .map_err(Error::copy(vmid))
         };
+        let archive = move |located: Vec<Located>| async move {
+            stage::with_mounted(&guests.storages, vmid, &[located, detached].concat(), ids, write).await
+        };
         if guests.is_running(vmid) {
             hook.run("pre-stop").await?;
         }
         if !guests.is_running(vmid) {
-            return stage::with_mounted(&guests.storages, vmid, &[located, detached].concat(), ids, write)
-                .await;
+            return archive(located).await;
         }
         let Some(timeout) = shutdown_timeout else {
             let copies = switch_to_copies(guests, task, vmid, &mut located, part).await?;
             hook.run_cleanup("pre-restart").await;
             hook.run_cleanup("post-restart").await;
-            let written =
-                stage::with_mounted(&guests.storages, vmid, &[located, detached].concat(), ids, write).await;
+            let written = archive(located).await;
             for copy in copies {
                 copy.delete().await;
             }
             return written;
         };
         check_restart(guests, vmid, GuestKind::Container, config).await?;
-        stop_mode::shut_down(guests, task, vmid, timeout).await?;
-        let written =
-            stage::with_mounted(&guests.storages, vmid, &[located, detached].concat(), ids, write).await;
+        stop_mode::shut_down(guests, task, timeout).await?;
+        let written = archive(located).await;
         hook.run_cleanup("pre-restart").await;
         let restarted = stop_mode::start_again(guests, task, vmid, stop_mode::start_options()).await;
         stop_mode::record_restart(guests, vmid, restarted)?;

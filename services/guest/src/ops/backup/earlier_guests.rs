@@ -17,7 +17,8 @@ use crate::{
     guests::Guests,
 };
 
-fn backup_file(volume_id: &str) -> Option<FileId> {
+/// The file that an ID names, if that is a backup.
+pub(crate) fn backup_file(volume_id: &str) -> Option<FileId> {
     volume_id.parse::<FileId>().ok().filter(|file| file.kind() == FileType::Backup)
 }
 

@@ -45,6 +45,7 @@ use crate::{
     checks::{access::Access, firewall},
     error::{Error, RegistryError},
     guests::{Guests, Task},
+    ops::timeout_or,
 };
 
 /// The config lock during a backup.
@@ -250,7 +251,7 @@ impl Backup<'_> {
             part,
             compression: compression(request.compression()),
             throttle: Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second),
-            shutdown_timeout: is_stop_mode.then(|| shutdown_timeout(request)),
+            shutdown_timeout: is_stop_mode.then(|| timeout_or(request.stop_timeout_ms, SHUTDOWN_TIMEOUT)),
             exclusions: self.job.plan.exclusions(),
             hook: &self.hook,
         };
@@ -301,13 +302,6 @@ async fn write_beside(place: &Place, archive: &Path, extension: &str, text: Stri
         opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(Error::file(file))
     };
     place.io_as(write).await
-}
-
-fn shutdown_timeout(request: &api::BackupRequest) -> Duration {
-    match request.stop_timeout_ms {
-        0 => SHUTDOWN_TIMEOUT,
-        milliseconds => Duration::from_millis(milliseconds),
-    }
 }
 
 /// Also collects the task's messages, for the log beside the archive.

@@ -27,12 +27,8 @@ pub(crate) fn start_options() -> StartOptions {
 
 /// Shuts a guest down for a backup. Not cancellable: the guest may still complete its shutdown, and must
 /// then be restarted.
-pub(crate) async fn shut_down(
-    guests: &Guests,
-    task: &Task,
-    vmid: Vmid,
-    timeout: Duration,
-) -> Result<(), Error> {
+pub(crate) async fn shut_down(guests: &Guests, task: &Task, timeout: Duration) -> Result<(), Error> {
+    let vmid = task.operation.vmid();
     let deadline = now().saturating_add(timeout.as_secs());
     let restart = guests.pid_of(vmid).map(|pid| Restart { pid, deadline });
     task.operation.save(Record { restart, ..task.operation.record() }).await?;

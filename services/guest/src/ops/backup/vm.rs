@@ -95,7 +95,7 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
             for finding in found.iter().filter(|finding| finding.is_rejected()) {
                 task.progress.log(format!("the VM restarts without a rejected setting: {finding}"));
             }
-            stop_mode::shut_down(guests, task, vmid, timeout).await?;
+            stop_mode::shut_down(guests, task, timeout).await?;
             hook.run_cleanup("pre-restart").await;
             later_phases = &["post-restart"];
             let restarted = restart_paused(guests, task, vmid, keeps_pending).await;

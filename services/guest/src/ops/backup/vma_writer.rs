@@ -15,7 +15,7 @@ use quorate_formats::guest::volume::Format;
 use tokio_util::sync::CancellationToken;
 
 use super::compression::{Compressor, Sink};
-use crate::error::{CopyError, Error, RegistryError};
+use crate::error::{CopyError, Error};
 
 /// Where a disk's bytes come from.
 pub(crate) enum Source {
@@ -141,9 +141,6 @@ pub(crate) fn read_disk(
 /// The VMA device for the disk at `index`. Device IDs start at 1.
 pub(crate) fn device(index: usize, name: String, bytes: u64) -> Result<Device, Error> {
     let id = u8::try_from(index + 1);
-    let id = id.map_err(|_| RegistryError::InvalidField {
-        field: "vmid",
-        reason: "the guest has too many disks".to_owned(),
-    })?;
+    let id = id.map_err(|_| Error::invalid("vmid", "the guest has too many disks"))?;
     Ok(Device { id, name, bytes })
 }

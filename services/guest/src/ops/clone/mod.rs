@@ -69,30 +69,19 @@ pub(crate) async fn clone_container(
     request: CloneContainerRequest,
     access: Access,
 ) -> Result<Vmid, Error> {
-    let CloneContainerRequest {
-        vmid,
-        new_vmid,
-        hostname: name,
-        storage,
-        snapshot,
-        description,
-        mode,
-        pool,
-        target,
-    } = request;
+    let new_vmid = Vmid::try_from(request.new_vmid)?;
     let request = CloneGuestRequest {
-        vmid,
-        new_vmid,
-        name,
-        storage,
-        snapshot,
-        description,
-        mode,
-        pool,
-        target,
+        vmid: request.vmid,
+        new_vmid: request.new_vmid,
+        name: request.hostname,
+        storage: request.storage,
+        snapshot: request.snapshot,
+        description: request.description,
+        mode: request.mode,
+        pool: request.pool,
+        target: request.target,
         ..Default::default()
     };
-    let new_vmid = Vmid::try_from(new_vmid)?;
     Box::pin(clone_guest(guests, progress, GuestKind::Container, &request, access, || ())).await?;
     Ok(new_vmid)
 }

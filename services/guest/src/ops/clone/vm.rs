@@ -25,7 +25,7 @@ use super::sequence::{Cloner, check_before_conversion, may_link};
 use crate::{
     admit::{Caller, Intent, admit},
     checks::access::Access,
-    error::{CopyError, Error, RegistryError},
+    error::{CopyError, Error},
     guests::{Guests, Task},
     ops::{
         backup::{
@@ -39,7 +39,7 @@ use crate::{
             needs_base_images, templates,
         },
         restore::{
-            vm::{Volumes, renew_creation_time, storage_for, with_volumes},
+            vm::{Volumes, renew_creation_time, storage_for},
             vma_reader::write_volume,
         },
     },
@@ -120,8 +120,8 @@ impl Cloner<'_> {
         let disks =
             guests.storages.disks(original, |one| !one.is_cloudinit(), "detach it before cloning").await?;
         log_omitted(progress, original, |one| disks.iter().any(|disk| disk.key == one.key), "the clone");
-        let archived = ArchivedConfig::parse_own(&config::to_archive(original, &disks))
-            .map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
+        let archived =
+            ArchivedConfig::parse_own(&config::to_archive(original, &disks)).map_err(Error::syntax(vmid))?;
         archived.remarks.iter().for_each(|remark| progress.log(remark));
         let mut volumes = Volumes::new();
         for disk in &disks {
@@ -134,7 +134,7 @@ impl Cloner<'_> {
             }
             task => self.copy_each(task.unwrap_or(clone_task), &disks, &volumes).await?,
         }
-        let mut config = with_volumes(vmid, &archived, &volumes)?;
+        let mut config = archived.with_volumes(&volumes).map_err(Error::setting(vmid))?;
         restore_cloud_init_drive(guests, new_vmid, &mut config, &request.storage).await?;
         renew_creation_time(&mut config, now());
         config::make_unique(&mut config, mac_prefix(guests).await?.as_deref(), rand::random)?;

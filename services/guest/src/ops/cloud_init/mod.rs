@@ -31,7 +31,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use crate::{
     admit::{Admitted, Caller, Intent, admit},
-    error::{Error, HostError, RegistryError, VmError, VolumeError},
+    error::{Error, RegistryError, VmError, VolumeError},
     guests::Guests,
     ops::{
         configure::{change::ConfigUpdate, password, resolver::host_resolver},
@@ -208,13 +208,11 @@ async fn replace_cloud_init_medium(guests: &Guests, vmid: Vmid, config: &mut VmC
         let key = slot.to_string();
         let drive = Drive::parse(slot, config.get(&key).unwrap_or_default())
             .map_err(|why| KeyError::new(&key, why))?;
-        let failed = |reason| {
-            Error::from(VmError::Qemu {
-                vmid: vmid.get(),
-                reason: format!("{key}: cannot change the CD: {reason}"),
-            })
-        };
-        hot_plug::load(&guests.volumes, &vm, &drive).await.map_err(failed)?;
+        let loaded = hot_plug::load(&guests.volumes, &vm, &drive).await;
+        loaded.map_err(|why| VmError::Qemu {
+            vmid: vmid.get(),
+            reason: format!("{key}: cannot change the CD: {why}"),
+        })?;
     }
     pending::clear(config);
     Ok(())
@@ -230,11 +228,7 @@ pub(crate) async fn generate_cloud_init(guests: &Guests, vmid: Vmid, config: &Vm
         Error::Registry(RegistryError::Volume(
             VolumeError::StorageHung { .. } | VolumeError::ImageUnsafe { .. },
         )) => Error::about_key(&slot.to_string())(error),
-        _ => Error::from(HostError::InvalidSetting {
-            vmid: vmid.get(),
-            key: slot.to_string(),
-            reason: chain(&error),
-        }),
+        _ => Error::setting(vmid)(KeyError { key: slot.to_string(), reason: chain(&error) }),
     })
 }
 

@@ -14,7 +14,7 @@ use quorate_formats::{
     },
     syntax::property,
 };
-use quorate_proto::guest::v1::ConfigEntry;
+use quorate_proto::guest::v1::{ConfigEntry, SetConfigRequest};
 use quorate_types::{GuestKind, Vmid};
 
 use super::{
@@ -54,12 +54,8 @@ pub(crate) fn check(entries: &[ConfigEntry]) -> Result<(), Error> {
 }
 
 /// Validates the keys and values of a change.
-pub(crate) fn check_changes(
-    loaded: &LoadedConfig,
-    entries: &[ConfigEntry],
-    delete: &[String],
-    revert: &[String],
-) -> Result<(), Error> {
+pub(crate) fn check_changes(loaded: &LoadedConfig, request: &SetConfigRequest) -> Result<(), Error> {
+    let SetConfigRequest { entries, delete, revert, .. } = request;
     match loaded.kind {
         GuestKind::Vm => {
             check(entries)?;
@@ -81,18 +77,14 @@ pub(crate) fn check_changes(
     Ok(())
 }
 
-/// Sets and removes keys.
+/// Sets, removes and reverts keys, without the imports and the deletions of volumes that a request can ask for.
 pub(crate) async fn set_config(
     guests: &Arc<Guests>,
     vmid: Vmid,
-    entries: &[ConfigEntry],
-    delete: &[String],
-    expected_digest: &str,
-    caller: Caller,
+    request: &SetConfigRequest,
 ) -> Result<ConfigUpdate, Error> {
     let operation = guests.volumes.journal.begin(vmid);
-    let changed = change_config(guests, &operation, entries, delete, &[], expected_digest, caller);
-    engine::run(guests, &operation, changed).await
+    engine::run(guests, &operation, change_config(guests, &operation, request)).await
 }
 
 /// Removes the entries that repeat a container's volume lines or fixed keys, as clients do that send a whole configuration.
@@ -149,20 +141,16 @@ pub(crate) async fn resolve_entries<'a>(
     Ok(resolved)
 }
 
-/// Like [`set_config`], and discards the pending changes of the keys in `revert`.
+/// Like [`set_config`], as a part of `operation`.
 pub(crate) async fn change_config(
     guests: &Arc<Guests>,
     operation: &Operation,
-    entries: &[ConfigEntry],
-    delete: &[String],
-    revert: &[String],
-    expected_digest: &str,
-    caller: Caller,
+    request: &SetConfigRequest,
 ) -> Result<ConfigUpdate, Error> {
-    let vmid = operation.vmid();
-    let mut guest = admit(guests, vmid, Intent::Configure, caller).await?;
-    check_changes(&guest, entries, delete, revert)?;
-    guest.check_digest(expected_digest)?;
+    let (vmid, SetConfigRequest { entries, delete, revert, .. }) = (operation.vmid(), request);
+    let mut guest = admit(guests, vmid, Intent::Configure, Caller::user(request.skip_lock)).await?;
+    check_changes(&guest, request)?;
+    guest.check_digest(&request.digest)?;
     let changed = entries.iter().map(|entry| &entry.key).chain(delete).chain(revert).collect::<Vec<_>>();
     engine::check_settled(guests, vmid, &guest.config, |key| changed.iter().any(|one| *one == key))?;
     let is_running = guests.is_running(vmid);
@@ -171,7 +159,7 @@ pub(crate) async fn change_config(
     if let Some(is_template) =
         template.and_then(|entry| property::boolean(entry.value.trim())).or(deletes_template)
     {
-        check_template_change(guests, vmid, &guest.config, is_template).await?;
+        check_template_change(&guest, is_template).await?;
     }
     let imported = operation.record().volumes;
     let resolved = resolve_entries(guests, &guest, entries, operation).await?;

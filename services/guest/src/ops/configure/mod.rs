@@ -1,4 +1,4 @@
-//! Changing a guest: its settings, the size of its disks, and its conversion to a template.
+//! Changing a guest: its settings, and its conversion to a template.
 
 pub(crate) mod boot_disk;
 pub(crate) mod change;
@@ -24,7 +24,6 @@ use crate::{
     guests::Guests,
     ops::disk::{
         import::{begin_imports, import_entries},
-        resize::resize,
         templates::make_template,
         unlink,
     },
@@ -43,24 +42,24 @@ pub(crate) async fn set_config(
         unlink::volumes_to_delete(guests, vmid, &mut request).await?
     };
     let caller = Caller::user(request.skip_lock);
-    let api::SetConfigRequest { mut entries, delete, revert, digest, delete_volumes, .. } = request;
     let names = |volumes: Vec<VolumeId>| -> Vec<String> { volumes.iter().map(ToString::to_string).collect() };
-    if delete_volumes {
+    if request.delete_volumes {
+        let api::SetConfigRequest { entries, delete, revert, digest, .. } = request;
         if !entries.is_empty() || !revert.is_empty() {
-            let reason = "expected none with delete_volumes".to_owned();
-            return Err(Error::invalid(if entries.is_empty() { "revert" } else { "entries" }, reason));
+            let field = if entries.is_empty() { "revert" } else { "entries" };
+            return Err(Error::invalid(field, "expected none with delete_volumes"));
         }
         let (digest, volumes) = unlink::delete_unused(guests, vmid, &delete, &digest, caller).await?;
         return Ok(api::SetConfigResponse { digest, deleted_volumes: names(volumes), ..Default::default() });
     }
-    let imports = begin_imports(guests, vmid, &mut entries, &digest, caller, abandoned).await?;
+    let imports = begin_imports(guests, vmid, &mut request, abandoned).await?;
     let plain = guests.volumes.journal.begin(vmid);
     let operation = imports.as_ref().map_or(&plain, |task| &task.operation);
     let changed = async {
         if let Some(task) = &imports {
-            import_entries(guests, task, &mut entries).await?;
+            import_entries(guests, task, &mut request.entries).await?;
         }
-        change_config(guests, operation, &entries, &delete, &revert, &digest, caller).await
+        change_config(guests, operation, &request).await
     };
     let ConfigUpdate { pending, digest, mut warnings } = match &imports {
         Some(task) => task.run(changed).await?,
@@ -78,15 +77,6 @@ pub(crate) async fn set_config(
     Ok(api::SetConfigResponse { pending, digest, warnings, deleted_volumes: names(volumes) })
 }
 
-/// Grows a VM's disk or a container's volume.
-pub(crate) async fn resize_disk(
-    guests: &Arc<Guests>,
-    vmid: Vmid,
-    request: api::ResizeDiskRequest,
-) -> Result<api::ResizeDiskResponse, Error> {
-    Ok(api::ResizeDiskResponse { virtual_bytes: resize(guests, vmid, &request).await? })
-}
-
 /// Turns a guest into a template.
 pub(crate) async fn convert_to_template(
     guests: &Arc<Guests>,
@@ -95,7 +85,8 @@ pub(crate) async fn convert_to_template(
 ) -> Result<api::ConvertToTemplateResponse, Error> {
     if request.r#type() == api::GuestType::Container {
         let entry = api::ConfigEntry { key: "template".to_owned(), value: "1".to_owned() };
-        change::set_config(guests, vmid, &[entry], &[], "", Caller::USER).await?;
+        let change = api::SetConfigRequest { entries: vec![entry], ..Default::default() };
+        change::set_config(guests, vmid, &change).await?;
     } else {
         make_template(guests, vmid).await?;
     }

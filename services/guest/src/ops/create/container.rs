@@ -58,8 +58,7 @@ pub(super) async fn plan(guests: &Guests, vmid: Vmid, request: &api::CreateReque
     let mut config = VmConfig::default();
     apply_container_entries(guests, &mut config, &request.entries).await?;
     container::check(vmid, &config)?;
-    let invalid =
-        |why: TemplateError| RegistryError::InvalidField { field: "template", reason: why.to_string() };
+    let invalid = |why: TemplateError| Error::invalid("template", why.to_string());
     let template: Template = request.template.parse().map_err(invalid)?;
     Ok(Plan {
         archive: guests.storages.template_path(&template).await?,
@@ -170,8 +169,8 @@ fn credentials(given: &api::ContainerCredentials) -> Result<Credentials, Error> 
         return Err(Error::invalid("password", reason));
     }
     let public_keys = setup::check_public_keys(&given.ssh_public_keys)
-        .map_err(|reason| RegistryError::InvalidField { field: "ssh_public_keys", reason })?;
+        .map_err(|reason| Error::invalid("ssh_public_keys", reason))?;
     let hashed = password.map(password::hash).transpose();
-    let password_hash = hashed.map_err(|reason| RegistryError::InvalidField { field: "password", reason })?;
+    let password_hash = hashed.map_err(|reason| Error::invalid("password", reason))?;
     Ok(Credentials { password_hash, public_keys })
 }

@@ -14,12 +14,13 @@ use quorate_formats::{
     },
     paths::REPLICATION_CFG,
 };
+use quorate_proto::guest::v1::{DestroyRequest, DestroyResponse};
 use quorate_types::Vmid;
 
 use crate::{
     admit::{Caller, Intent, admit, check_not_ha_resource},
     checks::{firewall, privileges},
-    error::{Error, RegistryError},
+    error::Error,
     guests::Guests,
     ops::{
         disk::templates,
@@ -27,14 +28,16 @@ use crate::{
     },
 };
 
-/// Removes a guest and its disks; gives the volumes that were deleted.
+/// Removes a guest and its disks, with `force` after stopping it. Returns the volumes that were deleted.
 pub(crate) async fn destroy(
     guests: &Arc<Guests>,
     vmid: Vmid,
-    unreferenced: bool,
-    caller: Caller,
-    purge: bool,
-) -> Result<Vec<String>, Error> {
+    request: DestroyRequest,
+) -> Result<DestroyResponse, Error> {
+    let (caller, purge) = (Caller::user(request.skip_lock), request.purge);
+    if request.force && guests.is_running(vmid) {
+        stop_for_destroy(guests, vmid, caller, purge).await?;
+    }
     if !purge {
         check_not_ha_resource(guests, vmid).await?;
     }
@@ -44,7 +47,7 @@ pub(crate) async fn destroy(
     let mut volumes = own_volumes(guests, vmid, &guest.config).await?;
     let named: Vec<VolumeId> = volumes.iter().cloned().collect();
     volumes.extend(templates::with_renamed(guests, &guest.config, named).await);
-    if unreferenced {
+    if request.unreferenced_disks {
         // They may be of an earlier guest, and anybody who may create a guest can choose its VMID.
         let held = privileges::current(guests).await?;
         let may_use = |storage: &str| held.has(&privileges::storage_path(storage), DatastoreAllocate);
@@ -77,7 +80,10 @@ pub(crate) async fn destroy(
     let reasons: Vec<String> = reasons.chain(error.map(|error| chain(&error))).collect();
     let freed = deleted.iter().map(ToString::to_string).collect();
     guests.cluster_log(Priority::Info, format!("guest {vmid} was removed")).await;
-    if reasons.is_empty() { Ok(freed) } else { Err(Error::VolumesLeft { vmid: vmid.get(), reasons }) }
+    if !reasons.is_empty() {
+        return Err(Error::VolumesLeft { vmid: vmid.get(), reasons });
+    }
+    Ok(DestroyResponse { freed })
 }
 
 async fn own_volumes(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<BTreeSet<VolumeId>, Error> {
@@ -93,12 +99,7 @@ async fn own_volumes(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<B
 }
 
 /// Stops a guest that is about to be destroyed, unless its protection, HA, its volumes or a storage tool would prevent that.
-pub(crate) async fn stop_for_destroy(
-    guests: &Guests,
-    vmid: Vmid,
-    caller: Caller,
-    purge: bool,
-) -> Result<(), Error> {
+async fn stop_for_destroy(guests: &Guests, vmid: Vmid, caller: Caller, purge: bool) -> Result<(), Error> {
     let config = guests.load_latest_config(vmid).await?.config;
     // The stop that follows checks the config lock.
     crate::admit::check_config(vmid, &config, Intent::Destroy, caller.skipping_lock())?;
@@ -125,7 +126,7 @@ async fn purge(guests: &Guests, vmid: Vmid, transaction: &mut Transaction) -> Re
     // Every destruction removes the replication jobs.
     for path in purge::FILES.into_iter().filter(|path| *path != REPLICATION_CFG) {
         let Some(file) = guests.store.get_linearizable(path).await? else { continue };
-        let invalid = |why| RegistryError::InvalidField { field: "purge", reason: format!("{path}: {why}") };
+        let invalid = |why| Error::invalid("purge", format!("{path}: {why}"));
         if let Some(text) = purge::without_guest(path, &file.text(), vmid).map_err(invalid)? {
             transaction.put(path, text, Some(file.version));
         }

@@ -1,7 +1,7 @@
 //! Creating and destroying a guest.
 
 pub(crate) mod container;
-pub(crate) mod destroy;
+mod destroy;
 mod mounts;
 #[cfg(test)]
 mod reuse_tests;
@@ -19,9 +19,9 @@ use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
 use tokio_util::sync::CancellationToken;
 
-use self::{destroy::stop_for_destroy, vmid::with_vmid};
+use self::vmid::with_vmid;
 use crate::{
-    admit::{Caller, Reservation},
+    admit::Reservation,
     checks::{access::Access, settings},
     error::{Error, RegistryError},
     guests::{Guests, Task},
@@ -31,6 +31,8 @@ use crate::{
         setup,
     },
 };
+
+pub(crate) use self::destroy::destroy;
 
 /// A validated request.
 enum Plan {
@@ -151,20 +153,6 @@ pub(crate) async fn check_vmid_free(guests: &Guests, vmid: Vmid) -> Result<(), E
         Some(placement) => Err(Error::GuestExists { vmid: vmid.get(), node: placement.node }),
         None => Ok(()),
     }
-}
-
-/// Destroys a guest, with `force` after stopping it.
-pub(crate) async fn destroy(
-    guests: &Arc<Guests>,
-    vmid: Vmid,
-    request: api::DestroyRequest,
-) -> Result<api::DestroyResponse, Error> {
-    let caller = Caller::user(request.skip_lock);
-    if request.force && guests.is_running(vmid) {
-        stop_for_destroy(guests, vmid, caller, request.purge).await?;
-    }
-    let freed = destroy::destroy(guests, vmid, request.unreferenced_disks, caller, request.purge).await?;
-    Ok(api::DestroyResponse { freed })
 }
 
 #[cfg(test)]

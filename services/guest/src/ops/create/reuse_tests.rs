@@ -11,7 +11,7 @@ use quorate_types::{GuestKind, Reason, Vmid};
 
 use super::{create_as, destroy::destroy};
 use crate::{
-    admit::{Caller, Reservation},
+    admit::Reservation,
     checks::access::Access,
     testing::{FakeStore, guests},
 };
@@ -28,7 +28,7 @@ async fn only_a_new_guest_ends_the_exclusions_of_a_destroyed_one() {
     for (is_continued, expected) in [(true, earlier), (false, ended)] {
         configd.put(JOBS_CFG, earlier);
         first_backup(&guests, vmid, 7).await.unwrap();
-        destroy(&guests, vmid, false, Caller::USER, false).await.unwrap();
+        destroy(&guests, vmid, Default::default()).await.unwrap();
         let stored = configd.text("priv/quorate/jobs/created/100.json").unwrap();
         assert_eq!(stored, r#"{"format_version":1,"time":0,"excluded_by":["a","b"]}"#);
         assert_eq!(time(&guests, vmid).await.unwrap(), None);
@@ -65,6 +65,6 @@ async fn a_guest_joins_its_pool_only_if_it_is_created_and_leaves_no_permission_b
     create(100, "dev").await.unwrap();
     assert!(users().starts_with("pool:dev::100::\n"), "{}", users());
 
-    destroy(&guests, vmid, false, Caller::USER, false).await.unwrap();
+    destroy(&guests, vmid, Default::default()).await.unwrap();
     assert_eq!(users(), format!("pool:dev::::\n{others}"));
 }

@@ -16,7 +16,6 @@ use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    admit::Caller,
     checks::{access::Access, privileges},
     error::{Error, RegistryError},
     guests::Guests,
@@ -53,10 +52,9 @@ pub(crate) async fn set_config_releasing(
         let keys: Vec<String> =
             references::active(&loaded.config).into_iter().filter(is_released).map(|one| one.key).collect();
         if !keys.is_empty() {
-            let digest = loaded.digest();
-            match Box::pin(change::set_config(guests, vmid, &[], &keys, &digest, Caller::user(skip_lock)))
-                .await
-            {
+            let change =
+                SetConfigRequest { delete: keys, digest: loaded.digest(), skip_lock, ..Default::default() };
+            match Box::pin(change::set_config(guests, vmid, &change)).await {
                 // Another change came first, so the keys may name other volumes now.
                 Err(Error::Registry(RegistryError::DigestMismatch(_))) if !abandoned.is_cancelled() => {
                     continue;

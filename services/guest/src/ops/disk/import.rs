@@ -17,7 +17,7 @@ use quorate_formats::{
     },
     syntax::property::{self, Properties},
 };
-use quorate_proto::guest::v1::{ConfigEntry, ImportDiskRequest};
+use quorate_proto::guest::v1::{ConfigEntry, ImportDiskRequest, SetConfigRequest};
 use quorate_storage::Source;
 use quorate_types::{GuestKind, Vmid};
 use tokio_util::sync::CancellationToken;
@@ -26,7 +26,7 @@ use super::copy::{self, requested_format};
 use crate::{
     admit::{self, Caller, Intent, admit},
     checks::foreign_volumes::expand_volume_names,
-    error::{Error, RegistryError},
+    error::Error,
     guests::{Guests, Task},
     ops::configure::change::change_config,
 };
@@ -39,18 +39,17 @@ fn is_import(entry: &ConfigEntry) -> bool {
 pub(crate) async fn begin_imports(
     guests: &Arc<Guests>,
     vmid: Vmid,
-    entries: &mut [ConfigEntry],
-    expected_digest: &str,
-    caller: Caller,
+    request: &mut SetConfigRequest,
     abandoned: &CancellationToken,
 ) -> Result<Option<Task>, Error> {
+    let (entries, caller) = (&mut request.entries, Caller::user(request.skip_lock));
     expand_volume_names(guests, entries).await;
     if !entries.iter().any(is_import) {
         return Ok(None);
     }
     // `set_config` repeats these checks, but only after the copy.
     let loaded = admit::check(guests, (vmid, GuestKind::Vm), Intent::Configure, caller).await?;
-    admit::check_digest(vmid, &loaded, expected_digest)?;
+    admit::check_digest(vmid, &loaded, &request.digest)?;
     entries.iter().try_for_each(|entry| keys::check(&entry.key, &entry.value))?;
     let task = Task::begin(guests, vmid, ProgressSink::new(|_| ()))?;
     task.cancel_with(abandoned);
@@ -105,12 +104,9 @@ pub(crate) async fn import_disk(
             return Ok((add_unused(guests, &task.operation, &volume).await?, volume));
         }
         let value = format!("{volume},size={}", property::print_size(bytes));
-        let entries = [ConfigEntry { key: key.clone(), value }];
-        if change_config(guests, &task.operation, &entries, &[], &[], "", Caller::USER)
-            .await?
-            .pending
-            .contains(key)
-        {
+        let entries = vec![ConfigEntry { key: key.clone(), value }];
+        let change = SetConfigRequest { entries, ..Default::default() };
+        if change_config(guests, &task.operation, &change).await?.pending.contains(key) {
             task.progress.log(format!("{key} is pending until the next start"));
         }
         Ok::<_, Error>((key.clone(), volume))
@@ -132,7 +128,6 @@ async fn add_unused(guests: &Guests, operation: &Operation, volume: &VolumeId) -
 async fn import_image(
     guests: &Guests,
     task: &Task,
-
     source: &str,
     storage: &str,
     format: Option<Format>,
@@ -155,23 +150,21 @@ async fn check_not_migrating(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
 }
 
 async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Source, Place), Error> {
-    let parsed = text.parse::<import::Source>();
-    let path =
-        match parsed.map_err(|why| RegistryError::InvalidField { field: OPTION, reason: why.to_string() })? {
-            import::Source::Path(path) => path,
-            import::Source::Content { storage, file } => {
-                let storage = guests.storages.storage(&storage).await?;
-                let path = storage.directory()?.join(file);
-                storage.check_file(&path).await?;
-                path
-            }
-            import::Source::Volume(volume) => {
-                // Unlike a clone, an import takes no point-in-time view.
-                guests.volumes.check_not_running(&volume, true).await?;
-                let (storage, image) = guests.volumes.open_volume(&volume).await?;
-                return Ok((Source::of_volume(image), storage.place()));
-            }
-        };
+    let path = match text.parse::<import::Source>().map_err(|why| Error::invalid(OPTION, why.to_string()))? {
+        import::Source::Path(path) => path,
+        import::Source::Content { storage, file } => {
+            let storage = guests.storages.storage(&storage).await?;
+            let path = storage.directory()?.join(file);
+            storage.check_file(&path).await?;
+            path
+        }
+        import::Source::Volume(volume) => {
+            // Unlike a clone, an import takes no point-in-time view.
+            guests.volumes.check_not_running(&volume, true).await?;
+            let (storage, image) = guests.volumes.open_volume(&volume).await?;
+            return Ok((Source::of_volume(image), storage.place()));
+        }
+    };
     let cancelled = task.cancelled.clone();
     let mut observe = move |_| {
         if cancelled.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -6,7 +6,6 @@ use guest_core::container::IdMap;
 use guestd_container::host_mount;
 use guestd_registry::MOUNT_LOCK;
 use quorate_client::Transaction;
-use quorate_daemon::status;
 use quorate_formats::{guest::container::Mount, paths};
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Reason, Vmid};
@@ -76,13 +75,7 @@ pub(super) async fn lock(guest: &mut Admitted<'_>) -> Result<(), Error> {
         let message = format!(
             "cannot open the volumes of container {vmid}, because HA could move it; first run 'ha-manager set ct:{vmid} --state ignored'"
         );
-        return Err(status::error(
-            Code::FailedPrecondition,
-            Reason::HaManaged,
-            message,
-            [("vmid", vmid.to_string())],
-        )
-        .into());
+        return Err(Error::of_guest(vmid, Code::FailedPrecondition, Reason::HaManaged, message));
     }
     guest.config.set("lock", MOUNT_LOCK);
     // A migration that was unlocked by hand has left this key, which would start the container later.

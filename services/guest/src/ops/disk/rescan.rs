@@ -226,8 +226,7 @@ async fn examine(
         None => Ok(None),
     };
     let text = read().await?.unwrap_or_default();
-    let mut config =
-        VmConfig::parse(&text).map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
+    let mut config = VmConfig::parse(&text).map_err(Error::syntax(vmid))?;
     if config.lock().is_some() || guests.store.get(&Record::path(vmid.get())).await?.is_some() {
         return Err(busy());
     }

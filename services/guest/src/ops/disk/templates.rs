@@ -171,12 +171,8 @@ async fn is_template(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
 }
 
 /// A guest becomes a template only while it is stopped, and stays one while it has linked clones.
-pub(crate) async fn check_template_change(
-    guests: &Guests,
-    vmid: Vmid,
-    config: &VmConfig,
-    is_template: bool,
-) -> Result<(), Error> {
+pub(crate) async fn check_template_change(guest: &Admitted<'_>, is_template: bool) -> Result<(), Error> {
+    let (guests, vmid, config) = (guest.guests(), guest.vmid(), &guest.config);
     match (config.flag("template"), is_template) {
         (false, true) if guests.is_running(vmid) => Err(RegistryError::Running(vmid.get()).into()),
         (true, false) => check_no_linked_clones(guests, vmid, config, false).await,

@@ -85,7 +85,7 @@ impl Node {
     }
 
     async fn destroy(&self, number: u32) -> Result<Vec<String>, Error> {
-        destroy::destroy(&self.guests, vmid(number), false, crate::admit::Caller::USER, false).await
+        Ok(destroy(&self.guests, vmid(number), api::DestroyRequest::default()).await?.freed)
     }
 }
 
@@ -222,15 +222,8 @@ async fn a_base_image_stays_while_an_overlay_needs_it_even_if_no_configuration_s
     assert_fails(node.destroy(100).await, "VOLUME_REFERENCED", text);
     assert_fails(node.guests.volumes.free_requested(&volume).await, "VOLUME_REFERENCED", text);
     assert_fails(node.overwrite(&volume, Vec::new()).await, "VOLUME_REFERENCED", text);
-    let convert = configure::change::set_config(
-        &node.guests,
-        vmid(100),
-        &[],
-        &["template".to_owned()],
-        "",
-        crate::admit::Caller::USER,
-    )
-    .await;
+    let request = api::SetConfigRequest { delete: vec!["template".to_owned()], ..Default::default() };
+    let convert = configure::change::set_config(&node.guests, vmid(100), &request).await;
     assert_fails(convert, "VOLUME_REFERENCED", text);
     assert_fails(
         templates::check_writable(&node.guests, vmid(102), &volume).await,

@@ -4,11 +4,10 @@
 //! commit, otherwise the source. A start removes the key in the transaction that takes the lease, so the restart survives a crash
 //! and happens once.
 
-use guest_core::container;
-use guest_core::container::Device;
+use guest_core::container::{self, Device};
 use guestd_volumes::{is_shared, lacks_plugin};
 use quorate_client::Priority;
-use quorate_daemon::clock::now;
+use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::guest::{
     VmConfig,
     container::Mount,
@@ -19,11 +18,10 @@ use quorate_formats::guest::{
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
 use quorate_types::{GuestKind, Vmid};
 
-use super::{ID, volumes::with_sizes};
+use super::{ID, check_config, volumes::with_sizes};
 use crate::{
     admit::Admitted,
     error::{Error, VolumeError},
-    guests::Guests,
     ops::power::start::{self, StartOptions},
 };
 
@@ -31,14 +29,10 @@ use crate::{
 pub(crate) const RESTART: &str = "migrationrestart";
 
 /// The container's volumes and obstacles. With `restart`, it may be shut down for the migration.
-pub(super) async fn inspect(
-    guests: &Guests,
-    vmid: Vmid,
-    config: &VmConfig,
-    restart: bool,
-) -> Result<BeginMigrationResponse, Error> {
-    let (volumes, left_behind) = container_volumes(guests, vmid, config).await?;
-    let is_running = guests.containers.get(vmid).is_some();
+pub(super) async fn inspect(guest: &Admitted<'_>, restart: bool) -> Result<BeginMigrationResponse, Error> {
+    let (vmid, config) = (guest.vmid(), &guest.config);
+    let (volumes, left_behind) = container_volumes(guest).await?;
+    let is_running = guest.guests().containers.get(vmid).is_some();
     let stays = (is_running && !restart).then(|| {
         format!(
             "container {vmid} is running and cannot be live-migrated; --restart shuts it down and starts it on the target"
@@ -57,12 +51,9 @@ pub(super) async fn inspect(
 
 /// The volumes of a container, including those that are unused, pending or of a snapshot, and an obstacle for everything that
 /// would stay behind.
-async fn container_volumes(
-    guests: &Guests,
-    vmid: Vmid,
-    config: &VmConfig,
-) -> Result<(Vec<GuestVolume>, Vec<String>), Error> {
-    Mount::all(config).map_err(Error::setting(vmid))?;
+async fn container_volumes(guest: &Admitted<'_>) -> Result<(Vec<GuestVolume>, Vec<String>), Error> {
+    let (guests, config) = (guest.guests(), &guest.config);
+    Mount::all(config).map_err(Error::setting(guest.vmid()))?;
     let storages = guests.storages.storage_config().await?;
     let (mut volumes, mut obstacles) = (Vec::<GuestVolume>::new(), Vec::new());
     for reference in references::all(config) {
@@ -99,17 +90,14 @@ async fn container_volumes(
 /// Ends the part of a migration in a container that this node owns, and starts it if it ran before.
 pub(crate) async fn finish_container_migration(guest: &mut Admitted<'_>, id: &str) -> Result<(), Error> {
     let (guests, vmid) = (&guest.guests().shared(), guest.vmid());
-    if let Some(found) = guest.config.get(ID)
-        && found != id
-    {
-        let reason = format!("its configuration is locked by migration '{found}'");
-        return Err(Error::MigrationMismatch { vmid: vmid.get(), reason });
+    if guest.config.get(ID).is_some() {
+        check_config(vmid, &guest.config, id)?;
     }
     if let Some(container) = guests.containers.get(vmid).filter(|_| guest.config.flag(RESTART))
         && let Some(shutdown_deadline) = container.shutdown_deadline()
     {
         // The migration was aborted during the shutdown, which cannot be cancelled.
-        if !has_passed(shutdown_deadline) {
+        if now() < shutdown_deadline {
             return Err(Error::ShuttingDown(vmid.get()));
         }
         container.terminate().await?;
@@ -130,14 +118,9 @@ pub(crate) async fn finish_container_migration(guest: &mut Admitted<'_>, id: &st
         // The caller retries.
         Err(error) if error.is_retryable() => Err(error),
         Err(error) => {
-            let error = quorate_daemon::telemetry::chain(&error);
-            guests.set_failure(vmid, Some(format!("failed to start after its migration: {error}")));
-            guests
-                .cluster_log(
-                    Priority::Error,
-                    format!("guest {vmid} failed to start after its migration: {error}"),
-                )
-                .await;
+            let failure = format!("failed to start after its migration: {}", chain(&error));
+            guests.set_failure(vmid, Some(failure.clone()));
+            guests.cluster_log(Priority::Error, format!("guest {vmid} {failure}")).await;
             guest.reload().await?;
             guest.config.remove(RESTART);
             guest.save().await
@@ -152,9 +135,4 @@ fn restart_obstacle(vmid: Vmid, config: &VmConfig) -> Option<String> {
     settings::apply_supported_pending(GuestKind::Container, &mut next);
     let KeyError { key, reason } = container::check(vmid, &next).err()?;
     Some(format!("container {vmid} would not start again: {key}: {reason}"))
-}
-
-/// Whether the time of a container that was asked to shut down is over.
-fn has_passed(shutdown_deadline: u64) -> bool {
-    now() >= shutdown_deadline
 }

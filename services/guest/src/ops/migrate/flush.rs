@@ -131,9 +131,8 @@ async fn flush_all(guests: &Guests, vm: &Arc<Vm>, files: Vec<PathBuf>, flush: Fl
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashMap;
-
     use quorate_formats::migration::{Record, State};
+    use quorate_proto::guest::v1::CommitRequest;
 
     use super::*;
     use crate::{
@@ -180,7 +179,13 @@ mod tests {
             configd.put(&Record::path(100), record.to_string());
             let (_root, guests) = guests("hp1", &configd);
 
-            let result = commit(&guests, Vmid::try_from(100).unwrap(), ID, "hp2", &HashMap::new()).await;
+            let request = CommitRequest {
+                vmid: 100,
+                migration_id: ID.into(),
+                target: "hp2".into(),
+                ..Default::default()
+            };
+            let result = commit(&guests, &request).await;
 
             assert_eq!(configd.text("nodes/hp2/qemu-server/100.conf").is_some(), commits, "{result:?}");
         }

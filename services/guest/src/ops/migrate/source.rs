@@ -1,19 +1,22 @@
 //! Source side of a migration: lock the guest, commit the move of its configuration, then release the old process and volumes.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use engine_core::Phase;
 use guestd_container::host_mount;
 use guestd_qemu::{vm::Vm, write_back};
 use guestd_registry::owner;
 use guestd_replication::migration as replicated;
-use quorate_client::{Priority, Transaction};
+use quorate_client::Priority;
 use quorate_daemon::clock::now;
 use quorate_formats::{
     guest::{Lease, VolumeId, lease},
     migration::{Record, State},
 };
-use quorate_proto::guest::v1::{BeginMigrationRequest, BeginMigrationResponse};
+use quorate_proto::guest::v1::{
+    BeginMigrationRequest, BeginMigrationResponse, CommitRequest, CommitResponse, ReleaseSourceRequest,
+    ReleaseSourceResponse,
+};
 use quorate_types::{GuestKind, Vmid};
 
 use super::{
@@ -56,8 +59,8 @@ pub(crate) async fn begin_migration(
     }
     // Before the lock is set, so that missing volumes leave the guest unlocked.
     let mut begun = match guest.kind {
-        GuestKind::Vm => vm::inspect(guests, vmid, &guest.config).await?,
-        GuestKind::Container => container::inspect(guests, vmid, &guest.config, restart).await?,
+        GuestKind::Vm => vm::inspect(&guest).await?,
+        GuestKind::Container => container::inspect(&guest, restart).await?,
     };
     replicated::plan(&guests.replication, vmid, request, &guest.config, &mut begun).await?;
     // A retry finds its own ID and gets the same response.
@@ -130,13 +133,9 @@ async fn flush_early(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
 }
 
 /// The commit point: one transaction moves the configuration and the lease to the target.
-pub(crate) async fn commit(
-    guests: &Guests,
-    vmid: Vmid,
-    id: &str,
-    target: &str,
-    volumes: &HashMap<String, String>,
-) -> Result<u64, Error> {
+pub(crate) async fn commit(guests: &Guests, request: &CommitRequest) -> Result<CommitResponse, Error> {
+    let (vmid, id) = (Vmid::try_from(request.vmid)?, request.migration_id.as_str());
+    let CommitRequest { target, volumes, .. } = request;
     // Without the guest lock, which an abort needs if this takes too long.
     if let Some(vm) = guests.vm(vmid) {
         flush::shared_disks(guests, &vm, write_back::verify).await?;
@@ -146,18 +145,15 @@ pub(crate) async fn commit(
     let mut guest = admit(guests, vmid, Intent::Configure, Caller::Recovery).await?;
     check_config(vmid, &guest.config, id)?;
     let mut transaction =
-        replicated::records(&guests.replication, vmid, (id, target), &guest, volumes).await?;
+        replicated::records(&guests.replication, vmid, (id, target.as_str()), &guest, volumes).await?;
     map_volumes(&mut guest.config, volumes)?;
     let path = lease::path(vmid);
     if let Some(file) = guests.store.get(&path).await? {
         match Lease::parse(&file.content) {
             Ok(held) if held.node == guests.node => {
-                let theirs = Lease { node: target.to_owned(), since: now() };
-                transaction.put(
-                    path,
-                    theirs.print_started(lease::started(&file.content)),
-                    Some(file.version),
-                );
+                let started = lease::started(&file.content);
+                let theirs = Lease { node: target.to_owned(), since: now() }.print_started(started);
+                transaction.put(path, theirs, Some(file.version));
             }
             // The guest may run on another node, so that lease must keep the target from starting it.
             _ if !guests.is_running(vmid) => {}
@@ -166,26 +162,13 @@ pub(crate) async fn commit(
             Err(_) => return Err(RegistryError::LeaseInvalid(vmid.get()).into()),
         }
     }
-    mark_record_committed(guests, vmid, id, &mut transaction).await?;
-    guest.move_to(target, transaction).await.map_err(|error| conflict_error(vmid, error))
-}
-
-/// Adds a write that marks the migration record as committed. It distinguishes a commit from a configuration moved by
-/// hand, in which case the source's disks are the only copy.
-async fn mark_record_committed(
-    guests: &Guests,
-    vmid: Vmid,
-    id: &str,
-    transaction: &mut Transaction,
-) -> Result<(), Error> {
+    // This mark distinguishes a commit from a configuration moved by hand, in which case the source's disks are the only copy.
     if let Some((record, version)) = record(guests, vmid, id).await? {
-        transaction.put(
-            Record::path(vmid.get()),
-            Record { state: State::Committed, ..record }.encode(),
-            Some(version),
-        );
+        let committed = Record { state: State::Committed, ..record };
+        transaction.put(Record::path(vmid.get()), committed.encode(), Some(version));
     }
-    Ok(())
+    let version = guest.move_to(target, transaction).await.map_err(|error| conflict_error(vmid, error))?;
+    Ok(CommitResponse { version })
 }
 
 /// The record of this migration, and its version.
@@ -196,16 +179,14 @@ async fn record(guests: &Guests, vmid: Vmid, id: &str) -> Result<Option<(Record,
     Ok(record.filter(|record| record.id == id).map(|record| (record, file.version)))
 }
 
-/// Stops the source process of a migrated guest and deletes `volumes`. Returns whether there was a process, and the
+/// Stops the source process of a migrated guest and deletes `free_volumes`. Returns whether there was a process, and the
 /// volumes that could not be deleted.
 pub(crate) async fn release_source(
     guests: &Guests,
-    vmid: Vmid,
-    id: &str,
-    nocheck: bool,
-    volumes: &[String],
-) -> Result<(bool, Vec<String>), Error> {
-    check_id(id)?;
+    request: &ReleaseSourceRequest,
+) -> Result<ReleaseSourceResponse, Error> {
+    let (vmid, nocheck) = (Vmid::try_from(request.vmid)?, request.nocheck);
+    check_id(&request.migration_id)?;
     if let Some(hung) = guests.hung(vmid).filter(|hung| hung.run_state.incoming.is_none())
         && (nocheck || !owner::is_owned_here(guests, vmid).await?)
     {
@@ -229,7 +210,7 @@ pub(crate) async fn release_source(
     }
     let (mut moved, mut left) = (Vec::new(), Vec::new());
     // A guest that has returned to this node still needs them.
-    for volume in volumes.iter().filter(|_| !is_ours) {
+    for volume in request.free_volumes.iter().filter(|_| !is_ours) {
         match volume.parse::<VolumeId>() {
             Ok(parsed) if !parsed.is_iso() => moved.push(parsed),
             _ => left.push(format!("{volume}: not a guest's volume")),
@@ -245,7 +226,7 @@ pub(crate) async fn release_source(
             format!("guest {vmid}: a migrated disk stays on this node; delete it with 'pvesm free': {cause}");
         guests.cluster_log(Priority::Warning, message).await;
     }
-    Ok((vm.is_some(), left))
+    Ok(ReleaseSourceResponse { was_running: vm.is_some(), left_over: left })
 }
 
 /// Whether QEMU has sent its VM away, which makes its state stale.
@@ -268,7 +249,13 @@ mod tests {
         configd.put("migrations/100.json", record);
         let (_root, guests) = guests("hp1", &configd);
 
-        commit(&guests, Vmid::try_from(100).unwrap(), "m-1", "hp2", &HashMap::new()).await.unwrap();
+        let request = CommitRequest {
+            vmid: 100,
+            migration_id: "m-1".into(),
+            target: "hp2".into(),
+            ..Default::default()
+        };
+        commit(&guests, &request).await.unwrap();
 
         let record = Record::parse(configd.text("migrations/100.json").unwrap().as_bytes()).unwrap();
         assert_eq!(record.state, State::Committed);

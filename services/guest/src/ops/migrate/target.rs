@@ -10,7 +10,10 @@ use quorate_formats::{
     guest::{VmConfig, drive, references, settings, volume::Format},
     paths,
 };
-use quorate_proto::guest::v1::{StartIncomingRequest, StartIncomingResponse};
+use quorate_proto::guest::v1::{
+    EndMigrationRequest, ResumeRequest, StartIncomingRequest, StartIncomingResponse, StopIncomingRequest,
+    StopIncomingResponse,
+};
 use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
 
@@ -36,8 +39,7 @@ pub(crate) async fn start_incoming(
 ) -> Result<StartIncomingResponse, Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     check_id(&request.migration_id)?;
-    let config = VmConfig::parse(&request.config);
-    let mut config = config.map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
+    let mut config = VmConfig::parse(&request.config).map_err(Error::syntax(vmid))?;
     check_config(vmid, &config, &request.migration_id)?;
     let _admitted = admit_incoming(guests, vmid).await?;
     let had_qcow2_variables = mirror_targets::has_qcow2_variables(&config);
@@ -85,7 +87,11 @@ pub(crate) async fn start_incoming(
 }
 
 /// Stops an incoming QEMU. Returns whether there was one, and its stderr.
-pub(crate) async fn stop_incoming(guests: &Guests, vmid: Vmid, id: &str) -> Result<(bool, String), Error> {
+pub(crate) async fn stop_incoming(
+    guests: &Guests,
+    request: &StopIncomingRequest,
+) -> Result<StopIncomingResponse, Error> {
+    let (vmid, id) = (Vmid::try_from(request.vmid)?, request.migration_id.as_str());
     if let Some(hung) = guests.hung(vmid).filter(|hung| hung.run_state.incoming.as_deref() == Some(id)) {
         hung.terminate().await?;
     }
@@ -93,25 +99,23 @@ pub(crate) async fn stop_incoming(guests: &Guests, vmid: Vmid, id: &str) -> Resu
     let Some(vm) = guests.vm(vmid) else {
         replicated::settle_roles(&guests.replication, vmid).await;
         // The log stays until the next start.
-        return Ok((false, vm::stderr(&guests.guest_run_dir(vmid))));
+        return Ok(StopIncomingResponse {
+            was_running: false,
+            stderr: vm::stderr(&guests.guest_run_dir(vmid)),
+        });
     };
     if vm.run_state().incoming.as_deref() != Some(id) {
         return Err(mismatch(vmid, "its QEMU on this node does not belong to this migration"));
     }
     vm.terminate().await?;
     replicated::settle_roles(&guests.replication, vmid).await;
-    Ok((true, vm.stderr()))
+    Ok(StopIncomingResponse { was_running: true, stderr: vm.stderr() })
 }
 
 /// Resumes a migrated guest after the commit. If the configuration was moved here by hand instead, the incoming QEMU has
 /// incomplete state and is stopped.
-pub(crate) async fn resume(
-    guests: &Arc<Guests>,
-    vmid: Vmid,
-    id: &str,
-    stay_paused: bool,
-    keep_lock: bool,
-) -> Result<(), Error> {
+pub(crate) async fn resume(guests: &Arc<Guests>, vmid: Vmid, request: &ResumeRequest) -> Result<(), Error> {
+    let id = request.migration_id.as_str();
     let mut guest = admit(guests, vmid, Intent::Configure, Caller::Recovery).await?;
     if guest.kind == GuestKind::Container {
         return finish_container_migration(&mut guest, id).await;
@@ -139,7 +143,7 @@ pub(crate) async fn resume(
         }
         Some(vm) => {
             ensure_lease(guests, vmid).await?;
-            if stay_paused {
+            if request.stay_paused {
                 vm.activate_images().await?;
             } else {
                 vm.execute("cont", Value::Null).await?;
@@ -158,7 +162,7 @@ pub(crate) async fn resume(
         None => lease::release(guests, vmid).await,
     }
     replicated::settle_roles(&guests.replication, vmid).await;
-    if keep_lock || is_unlocked { Ok(()) } else { super::remove_lock(&mut guest).await }
+    if request.keep_lock || is_unlocked { Ok(()) } else { super::remove_lock(&mut guest).await }
 }
 
 /// Whether a live migration copies disks of this VM.
@@ -191,10 +195,10 @@ async fn ensure_lease(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
 /// commit, and it sees the abort when it returns.
 pub(crate) async fn abort_for_offline_source(
     guests: &Guests,
-    vmid: Vmid,
-    id: &str,
-    owner: &str,
+    request: &EndMigrationRequest,
 ) -> Result<(), Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    let (id, owner) = (request.migration_id.as_str(), request.owner.as_str());
     check_id(id)?;
     if lease::is_online(guests, owner).await? {
         return Err(Error::OwnerOnline { vmid: vmid.get(), node: owner.to_owned() });

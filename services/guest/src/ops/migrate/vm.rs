@@ -7,21 +7,17 @@ use quorate_formats::guest::{
     state_disk::{EFI, TPM},
 };
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
-use quorate_types::Vmid;
 
 use super::{
     flush,
     source::check_not_importing,
     volumes::{backing_file_obstacles, guest_volumes, unsupported_volume_obstacles},
 };
-use crate::{error::Error, guests::Guests, ops::cloud_init::ensure_cloud_init_volume};
+use crate::{admit::Admitted, error::Error, guests::Guests, ops::cloud_init::ensure_cloud_init_volume};
 
 /// The volumes and obstacles that follow from the configuration.
-pub(super) async fn inspect(
-    guests: &Guests,
-    vmid: Vmid,
-    config: &VmConfig,
-) -> Result<BeginMigrationResponse, Error> {
+pub(super) async fn inspect(guest: &Admitted<'_>) -> Result<BeginMigrationResponse, Error> {
+    let (guests, vmid, config) = (guest.guests(), guest.vmid(), &guest.config);
     if config.lock().is_none() {
         check_not_importing(guests, vmid).await?;
         guestd_registry::engine::check_settled(guests, vmid, config, |_| true)?;

@@ -12,7 +12,7 @@ use quorate_types::{GuestKind, Vmid};
 use super::start::StartOptions;
 use crate::{
     checks::firewall,
-    error::{Error, RegistryError},
+    error::Error,
     guests::Guests,
     ops::{
         configure::change::keeping_volumes, create::container::node_defaults, migrate,
@@ -23,8 +23,7 @@ use crate::{
 /// Turns a configuration into that of the next start.
 pub(super) fn update_config(config: &mut VmConfig, options: &StartOptions) -> Result<(), Error> {
     if options.paused {
-        let reason = "a container cannot be started paused".to_owned();
-        return Err(RegistryError::InvalidField { field: "paused", reason }.into());
+        return Err(Error::invalid("paused", "a container cannot be started paused"));
     }
     keeping_volumes(config, |config| apply_supported_pending(GuestKind::Container, config));
     config.remove(migrate::container::RESTART);

@@ -21,10 +21,9 @@ pub(crate) mod vm;
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_daemon::status;
 use quorate_formats::ha::resources::RequestedState;
 use quorate_proto::guest::v1 as api;
-use quorate_types::{GuestKind, Reason, Vmid};
+use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
 use self::{
@@ -36,7 +35,7 @@ use crate::{
     checks::settings,
     error::{Error, RegistryError},
     guests::Guests,
-    ops::recover,
+    ops::{kind_of, recover, timeout_or},
 };
 
 /// Timeout of a shutdown whose request has none.
@@ -80,11 +79,8 @@ pub(crate) async fn start(
         Err(Error::Registry(RegistryError::Running(_)))
             if is_restart && (was_stray || guests.fencing.state_of(vmid).await?.is_managed) => {}
         Err(Error::Registry(RegistryError::Running(_))) => {
-            let (message, metadata) =
-                (format!("guest {vmid} is already running"), [("vmid", vmid.to_string())]);
-            return Err(
-                status::error(Code::FailedPrecondition, Reason::GuestRunning, message, metadata).into()
-            );
+            let message = format!("guest {vmid} is already running");
+            return Err(Error::of_guest(vmid, Code::FailedPrecondition, Reason::GuestRunning, message));
         }
         started => started?,
     }
@@ -98,7 +94,7 @@ pub(crate) async fn shut_down(
     vmid: Vmid,
     request: api::ShutdownRequest,
 ) -> Result<api::ShutdownResponse, Error> {
-    let timeout = shutdown_timeout(request.timeout_ms);
+    let timeout = timeout_or(request.timeout_ms, DEFAULT_SHUTDOWN_TIMEOUT);
     let api::ShutdownRequest { force_stop, skip_lock, for_ha, hand_to_ha, .. } = request;
     if skip_lock {
         guests.tasks.note_stop(vmid);
@@ -145,13 +141,7 @@ pub(crate) async fn reboot(
     vmid: Vmid,
     request: api::RebootRequest,
 ) -> Result<api::RebootResponse, Error> {
-    let timeout = shutdown_timeout(request.timeout_ms);
-    let kind =
-        if request.r#type() == api::GuestType::Container { GuestKind::Container } else { GuestKind::Vm };
-    reboot::reboot(guests, vmid, kind, timeout).await?;
+    let timeout = timeout_or(request.timeout_ms, DEFAULT_SHUTDOWN_TIMEOUT);
+    reboot::reboot(guests, vmid, kind_of(request.r#type()), timeout).await?;
     Ok(api::RebootResponse { warnings: settings::warnings(guests, vmid).await? })
-}
-
-fn shutdown_timeout(milliseconds: u64) -> Duration {
-    if milliseconds == 0 { DEFAULT_SHUTDOWN_TIMEOUT } else { Duration::from_millis(milliseconds) }
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use engine_core::{Record, Restart};
 use guestd_registry::engine;
-use quorate_daemon::{clock::now, status, telemetry::chain};
+use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::guest::start_timeout;
 use quorate_types::{GuestKind, Reason, Vmid};
 use tonic::Code;
@@ -66,8 +66,7 @@ pub(crate) async fn reboot(
     let guest_lock = guests.lock_guest(vmid).await;
     if result.is_ok() && guests.tasks.is_stopped_since(vmid, stops) {
         let message = format!("the reboot of guest {vmid} was cancelled by a stop or a shutdown");
-        let metadata = [("vmid", vmid.to_string())];
-        result = Err(status::error(Code::Aborted, Reason::TaskCancelled, message, metadata).into());
+        result = Err(Error::of_guest(vmid, Code::Aborted, Reason::TaskCancelled, message));
     } else if result.is_ok() {
         let options = StartOptions { is_restart: true, ..StartOptions::default() };
         result = start_holding_lock(guests, vmid, &guest_lock, options).await;

@@ -89,7 +89,7 @@ pub(crate) async fn start_holding_lock(
     }
     acquire_lease(&guest, ha).await?;
     let config = &guest.config;
-    let pid = match Box::pin(start_with_lease(guests, vmid, kind, config, &options, ha)).await {
+    let pid = match Box::pin(start_with_lease(&guest, &options, ha)).await {
         Ok(pid) => pid,
         // A process that is left keeps the lease until its supervisor sees it exit.
         Err(error) if guests.is_running(vmid) => return Err(error),
@@ -141,14 +141,8 @@ async fn admit_start<'a>(
 }
 
 /// The steps of a start that need the guest's lease. Returns the PID of QEMU or of LXC's monitor.
-async fn start_with_lease(
-    guests: &Arc<Guests>,
-    vmid: Vmid,
-    kind: GuestKind,
-    config: &VmConfig,
-    options: &StartOptions,
-    ha: HaState,
-) -> Result<u32, Error> {
+async fn start_with_lease(guest: &Admitted<'_>, options: &StartOptions, ha: HaState) -> Result<u32, Error> {
+    let (guests, vmid, kind, config) = (&guest.guests().shared(), guest.vmid(), guest.kind, &guest.config);
     let (for_ha, guard_epoch) = (options.caller.is_ha(), ha.guard_epoch());
     let late_writer = guests.fencing.late_writer(vmid).await?;
     let cause = guests.fencing.fence_previous(vmid, config, for_ha, late_writer.is_some()).await?;

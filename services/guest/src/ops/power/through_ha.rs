@@ -9,7 +9,7 @@ use quorate_formats::ha::{
     status::{self, ManagerStatus, State},
 };
 use quorate_proto::ha::v1::{SetResourceRequest, Setting, ha_service_client::HaServiceClient};
-use quorate_types::Vmid;
+use quorate_types::{Reason, Vmid};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -154,13 +154,7 @@ async fn write_state(
 async fn pause_until(vmid: Vmid, limit: Instant) -> Result<bool, Error> {
     if quorate_task::cancellation().is_cancelled() {
         let message = format!("stopped waiting for guest {vmid}; its requested HA state stays in effect");
-        return Err(quorate_daemon::status::error(
-            Code::Aborted,
-            quorate_types::Reason::TaskCancelled,
-            message,
-            [("vmid", vmid.to_string())],
-        )
-        .into());
+        return Err(Error::of_guest(vmid, Code::Aborted, Reason::TaskCancelled, message));
     }
     if Instant::now() >= limit {
         return Ok(false);

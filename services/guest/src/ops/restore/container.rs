@@ -29,15 +29,14 @@ use quorate_formats::{
     },
     syntax::property::{self, Properties},
 };
-use quorate_proto::guest::v1::RestoreRequest;
-use quorate_types::{GuestKind, Vmid};
+use quorate_types::GuestKind;
 
 use super::{DEFAULT_STORAGE, Restorer, Unpacked, identity, replaced_volumes};
 use crate::{
     admit::Reservation,
     checks::{bridges, privileges},
     error::{CopyError, Error, RegistryError, VolumeError},
-    guests::{Guests, Task},
+    guests::Guests,
     ops::{
         backup::{
             compression::Decompressor,
@@ -85,8 +84,7 @@ pub(super) async fn open(
     let head = place.io(move || Ok(read())).await?;
     let ((text, rules), content) =
         head.map_err(|error| Error::Archive { path: path.to_owned(), source: CopyError::Archive(error) })?;
-    let (archived, remarks) = copy::from_archive(&text, trust)
-        .map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
+    let (archived, remarks) = copy::from_archive(&text, trust).map_err(Error::syntax(vmid))?;
     bridges::check_archived(guests, access, &archived, &request.entries).await?;
     remarks.into_iter().for_each(|remark| task.progress.log(remark));
     let mut config = archived.clone();
@@ -107,33 +105,32 @@ pub(super) async fn unpack(
     reservation: &Reservation<'_>,
     archive: Archive,
 ) -> Result<Unpacked, Error> {
-    let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
+    let Restorer { guests, access, vmid, place, .. } = *restorer;
     let Archive { archived, mut config, mut unused, rules, content, is_copy } = archive;
     let mut with_unused = archived.clone();
     unused.iter().for_each(|(key, line)| with_unused.set(key, line));
     let present = restorer.still_unused(reservation.old.as_ref(), &with_unused).await;
     unused.retain(|(key, _)| !present.contains(key));
-    let located = allocate_restored(guests, task, reservation, request, &mut config, unused).await?;
+    let located = allocate_restored(restorer, reservation, &mut config, unused).await?;
     // Now that its volumes are its own, and before anything is extracted.
     access.check_container_clone(vmid, &config)?;
     let (old, mounts) = (reservation.old.as_ref(), Mount::all(&config).map_err(Error::setting(vmid))?);
     let keys = old.map(|old| replaced_keys(&archived, old, &mounts)).unwrap_or_default();
     let replaced = replaced_volumes(guests, vmid, old, &keys).await?;
-    place.watch(extract_backup(guests, task, vmid, (path, content), &config, &located, is_copy)).await??;
+    place.watch(extract_backup(restorer, content, &config, &located, is_copy)).await??;
     let is_same_guest = retention::is_same_guest(vmid, old, &archived);
     Ok(Unpacked { config, replaced, rules: (!rules.is_empty()).then_some(rules), is_same_guest })
 }
 
 /// Gives each archived line, and each requested `STORAGE:SIZE`, an empty volume. Returns them in the order of mounting.
 async fn allocate_restored(
-    guests: &Guests,
-    task: &Task,
+    restorer: &Restorer<'_>,
     reservation: &Reservation<'_>,
-    request: &RestoreRequest,
     config: &mut VmConfig,
     unused: Vec<(String, String)>,
 ) -> Result<Vec<Located>, Error> {
-    let (vmid, mut located) = (reservation.vmid, Vec::new());
+    let Restorer { guests, task, request, vmid, .. } = *restorer;
+    let mut located = Vec::new();
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
     let mut detached = VmConfig::default();
     for (key, line) in config.entries().into_iter().filter(|(key, _)| Mount::is_key(key)).chain(unused) {
@@ -200,14 +197,13 @@ fn replaced_keys(archived: &VmConfig, old: &VmConfig, mounts: &[Mount]) -> BTree
 }
 
 async fn extract_backup(
-    guests: &Guests,
-    task: &Task,
-    vmid: Vmid,
-    (path, content): (&Path, Content),
+    restorer: &Restorer<'_>,
+    content: Content,
     config: &VmConfig,
     located: &[Located],
     is_copy: bool,
 ) -> Result<(), Error> {
+    let Restorer { guests, task, vmid, path, .. } = *restorer;
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
     let (path, config) = (path.to_owned(), config.clone());
     let mut throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
@@ -273,10 +269,13 @@ fn parse_head(head: impl io::Read) -> io::Result<(Vec<u8>, Vec<u8>)> {
 #[cfg(test)]
 mod tests {
     use guestd_registry::task::ProgressSink;
+    use quorate_proto::guest::v1::RestoreRequest;
+    use quorate_types::Vmid;
 
     use super::*;
     use crate::{
         checks::access::Access,
+        guests::Task,
         testing::{FakeStore, guests},
     };
 

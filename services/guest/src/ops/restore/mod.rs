@@ -21,12 +21,9 @@ use std::{
 use guest_core::archive::Trust;
 use guestd_volumes::{Held, Place};
 use quorate_client::Priority;
-use quorate_formats::{
-    content::{FileId, FileType},
-    guest::{
-        VmConfig, VolumeId,
-        references::{self, Reference},
-    },
+use quorate_formats::guest::{
+    VmConfig, VolumeId,
+    references::{self, Reference},
 };
 use quorate_proto::guest::v1::{RestoreContainerRequest, RestoreRequest};
 use quorate_types::{GuestKind, Vmid};
@@ -80,17 +77,6 @@ struct Unpacked {
     is_same_guest: bool,
 }
 
-/// Restores a guest from an archive.
-pub(crate) async fn restore(
-    guests: &Arc<Guests>,
-    task: &Task,
-    kind: GuestKind,
-    request: &RestoreRequest,
-    access: Access,
-) -> Result<(), Error> {
-    restore_from(guests, task, kind, request, access, None).await
-}
-
 /// Restores a guest from an archive that root sends.
 pub(crate) async fn restore_stream(
     guests: &Arc<Guests>,
@@ -101,20 +87,21 @@ pub(crate) async fn restore_stream(
 ) -> Result<(), Error> {
     let cancelled = || RegistryError::Cancelled(request.vmid).into();
     let (stream, feed) = task.cancelled.run_until_cancelled(inlet.open()).await.ok_or_else(cancelled)??;
-    let mut restore = pin!(restore_from(guests, task, kind, request, Access::Full, Some(Held::new(stream))));
+    let mut restoring = pin!(restore(guests, task, kind, request, Access::Full, Some(Held::new(stream))));
     let fed = tokio::select! {
-        result = &mut restore => return result,
+        result = &mut restoring => return result,
         fed = task.cancelled.run_until_cancelled(feed) => fed,
     };
     // The pipe is closed. If that was early, the restore finds the archive truncated, and undoes itself.
-    restore.await.map_err(|error| match (fed, error) {
+    restoring.await.map_err(|error| match (fed, error) {
         (None, Error::Archive { .. }) => cancelled(),
         (Some(Err(cause)), Error::Archive { .. }) => cause,
         (_, error) => error,
     })
 }
 
-async fn restore_from(
+/// Restores a guest from the archive that the request names, or else from `stream`.
+pub(crate) async fn restore(
     guests: &Arc<Guests>,
     task: &Task,
     kind: GuestKind,
@@ -125,7 +112,7 @@ async fn restore_from(
     let vmid = Vmid::try_from(request.vmid)?;
     access.check_restore(kind, vmid, &request.archive, &request.entries)?;
     earlier_guests::check_archive(guests, access, &request.archive).await?;
-    let trust = archive_trust(guests, vmid, request.force, request.trust_archive, access).await?;
+    let trust = archive_trust(guests, request, access).await?;
     if kind == GuestKind::Vm {
         vm::check_entries(&request.entries)?;
     }
@@ -158,29 +145,17 @@ async fn restore_from(
 
 /// The request for [`restore`] that restores a container.
 pub(crate) fn container_request(request: RestoreContainerRequest) -> RestoreRequest {
-    let RestoreContainerRequest {
-        vmid,
-        archive,
-        storage,
-        unique,
-        force,
-        start,
-        entries,
-        pool,
-        trust_archive,
-        keep_identity,
-    } = request;
     RestoreRequest {
-        vmid,
-        archive,
-        storage,
-        unique,
-        force,
-        start,
-        entries,
-        pool,
-        trust_archive,
-        keep_identity,
+        vmid: request.vmid,
+        archive: request.archive,
+        storage: request.storage,
+        unique: request.unique,
+        force: request.force,
+        start: request.start,
+        entries: request.entries,
+        pool: request.pool,
+        trust_archive: request.trust_archive,
+        keep_identity: request.keep_identity,
         bytes_per_second: 0,
     }
 }
@@ -244,22 +219,16 @@ impl Restorer<'_> {
 }
 
 /// How far an archive is trusted: wholly if root asks for that, and otherwise as far as the guest that root overwrites.
-async fn archive_trust(
-    guests: &Guests,
-    vmid: Vmid,
-    force: bool,
-    trust_archive: bool,
-    access: Access,
-) -> Result<Trust, Error> {
-    if trust_archive {
+async fn archive_trust(guests: &Guests, request: &RestoreRequest, access: Access) -> Result<Trust, Error> {
+    if request.trust_archive {
         access.require_root("trust_archive", "a trusted archive can give a guest access to the host")?;
         return Ok(Trust::Everything);
     }
     if access != Access::Full {
         return Ok(Trust::Nothing);
     }
-    let present = match guests.load_config(vmid).await {
-        _ if !force => VmConfig::default(),
+    let present = match guests.load_config(Vmid::try_from(request.vmid)?).await {
+        _ if !request.force => VmConfig::default(),
         Ok(loaded) => loaded.config,
         // The reservation of the VMID reports those that are an obstacle.
         Err(
@@ -289,11 +258,10 @@ async fn find(guests: &Guests, archive: &str) -> Result<PathBuf, Error> {
     if archive.starts_with('/') {
         return Ok(archive.into());
     }
-    let file =
-        archive.parse::<FileId>().ok().filter(|file| file.kind() == FileType::Backup).ok_or_else(|| {
-            let reason = format!("'{archive}' is neither an absolute path nor STORAGE:backup/NAME");
-            RegistryError::InvalidField { field: "archive", reason }
-        })?;
+    let Some(file) = earlier_guests::backup_file(archive) else {
+        let reason = format!("'{archive}' is neither an absolute path nor STORAGE:backup/NAME");
+        return Err(Error::invalid("archive", reason));
+    };
     let storage = guests.storages.backup_storage(file.storage()).await?;
     let path = storage.directory()?.join(DUMP).join(file.name());
     match storage.check_file(&path).await {

@@ -26,7 +26,7 @@ use super::{DEFAULT_STORAGE, Restorer, Unpacked, identity, replaced_volumes, vma
 use crate::{
     admit::Reservation,
     checks::{access::Access, bridges, privileges},
-    error::{CopyError, Error, HostError, RegistryError},
+    error::{CopyError, Error},
     guests::{Guests, Task},
     ops::{
         backup::{compression::Decompressor, retention, vma_writer::Throttle},
@@ -97,7 +97,7 @@ pub(super) async fn unpack(
     let replaced = replaced_volumes(guests, vmid, reservation.old.as_ref(), &keys).await?;
     let mut volumes = restore_disks(restorer, reader, &archived).await?;
     volumes.extend(outside_volumes(guests, task, reservation, &archived.outside, &replaced).await?);
-    let mut config = with_volumes(vmid, &archived, &volumes)?;
+    let mut config = archived.with_volumes(&volumes).map_err(Error::setting(vmid))?;
     restore_cloud_init_drive(guests, vmid, &mut config, &request.storage).await?;
     config::renew_generation(&mut config, rand::random());
     if is_of_another_vmid(path, vmid) {
@@ -134,7 +134,7 @@ pub(crate) fn renew_creation_time(config: &mut VmConfig, seconds: u64) {
 fn preview(vmid: Vmid, archived: &ArchivedConfig) -> Result<VmConfig, Error> {
     let volume: VolumeId = format!("local:{vmid}/vm-{vmid}-disk-0.raw").parse()?;
     let volumes = archived.disks.iter().map(|disk| (disk.key.clone(), (volume.clone(), 1 << 20))).collect();
-    let mut config = with_volumes(vmid, archived, &volumes)?;
+    let mut config = archived.with_volumes(&volumes).map_err(Error::setting(vmid))?;
     for drive in references::active(&config).into_iter().filter(Reference::is_cloudinit) {
         let line = config.get(&drive.key).unwrap_or_default().replacen(&drive.text, "none", 1);
         config.set(&drive.key, &line);
@@ -146,7 +146,7 @@ fn preview(vmid: Vmid, archived: &ArchivedConfig) -> Result<VmConfig, Error> {
 fn read_config(header: &Header, vmid: Vmid, trust: &Trust) -> Result<ArchivedConfig, Error> {
     let missing = || Error::invalid("archive", "the archive contains no VM configuration");
     let mut archived = ArchivedConfig::parse_trusting(header.file(config::FILE).ok_or_else(missing)?, trust)
-        .map_err(|source| RegistryError::ConfigSyntax { vmid: vmid.get(), source })?;
+        .map_err(Error::syntax(vmid))?;
     archived.retain_disks(|disk| header.devices.iter().any(|device| device.name == disk.device));
     Ok(archived)
 }
@@ -246,18 +246,6 @@ pub(crate) async fn storage_for(guests: &Guests, requested: &str, former: &str) 
     }
     guests.storages.check_content(storage, GuestKind::Vm).await?;
     Ok(storage.to_owned())
-}
-
-/// The archived configuration with the new volumes in it.
-pub(crate) fn with_volumes(
-    vmid: Vmid,
-    archived: &ArchivedConfig,
-    volumes: &Volumes,
-) -> Result<VmConfig, Error> {
-    let config = archived.with_volumes(volumes);
-    config.map_err(|KeyError { key, reason }| {
-        Error::from(HostError::InvalidSetting { vmid: vmid.get(), key, reason })
-    })
 }
 
 #[cfg(test)]

@@ -128,13 +128,13 @@ async fn commit_deletion(
     if force
         && access == Access::Full
         && guest.config.snapshot(name).is_none()
-        && native::delete_unlisted(guests, vmid, &guest.config, name).await?
+        && native::delete_unlisted(guest, name).await?
     {
         return Ok(());
     }
     let mut snapshot = find_snapshot(vmid, &guest.config, name)?;
     let mut copies = match guest.kind {
-        GuestKind::Vm => vm::plan_deletion(guests, vmid, &guest.config, (name, &snapshot), force).await?,
+        GuestKind::Vm => vm::plan_deletion(guest, (name, &snapshot), force).await?,
         GuestKind::Container => container::plan_deletion(guests, vmid, &snapshot, force).await?,
     };
     if !force {
@@ -184,10 +184,8 @@ pub(crate) async fn revert(
     let caller = Caller::of(for_ha, false);
     let options = StartOptions { caller, is_restart: guests.is_running(vmid), ..StartOptions::default() };
     let Rollback { next, reverted, replaced } = match kind {
-        GuestKind::Vm => vm::plan_rollback(guests, vmid, &guest.config, named, starts).await?,
-        GuestKind::Container => {
-            container::plan_rollback(guests, operation, &guest.config, named, starts).await?
-        }
+        GuestKind::Vm => vm::plan_rollback(guest, named, starts).await?,
+        GuestKind::Container => container::plan_rollback(guest, operation, named, starts).await?,
     };
     // A container that only switches to new volumes can still be left as it was.
     if !matches!(&reverted, Reverted::Container(volumes) if volumes.is_empty()) {
@@ -210,15 +208,14 @@ pub(crate) async fn revert(
     }
     match kind {
         GuestKind::Vm => vm::log_lost_memory(guests, vmid, named).await,
-        GuestKind::Container => container::log_detached(guests, vmid, name, &former, &guest.config).await,
+        GuestKind::Container => container::log_detached(guest, name, &former).await,
     }
     match reverted {
         Reverted::Vm(disks) if has_memory => vm::resume(guest, operation, named, disks, options).await,
-        _ if start => record_restart(
-            guests,
-            vmid,
-            start::start_holding_lock(guests, vmid, guest.guest_lock(), options).await,
-        ),
+        _ if start => {
+            let started = start::start_holding_lock(guests, vmid, guest.guest_lock(), options).await;
+            record_restart(guests, vmid, started)
+        }
         _ => Ok(()),
     }
 }

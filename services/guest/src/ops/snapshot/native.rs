@@ -118,18 +118,14 @@ pub(crate) async fn describe_unlisted(guests: &Guests, kept: &[Reference]) -> Re
 }
 
 /// Deletes a snapshot that has no section from the guest's own volumes. Returns whether one of them had it.
-pub(super) async fn delete_unlisted(
-    guests: &Guests,
-    vmid: Vmid,
-    config: &VmConfig,
-    name: &str,
-) -> Result<bool, Error> {
+pub(super) async fn delete_unlisted(guest: &Admitted<'_>, name: &str) -> Result<bool, Error> {
+    let (guests, vmid) = (guest.guests(), guest.vmid());
     // Such as the snapshot that linked clones are based on.
     if guestd_volumes::check_snapshot_name(name).is_err() {
         return Ok(false);
     }
     let (users, mut found) = (guests.volumes.volume_users().await?, BTreeSet::new());
-    for reference in references::all(config) {
+    for reference in references::all(&guest.config) {
         if let Some(volume) = reference.volume()
             && reference.owner() == Some(vmid)
             && !reference.is_cloudinit()

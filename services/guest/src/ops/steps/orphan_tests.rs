@@ -43,7 +43,7 @@ async fn a_template_is_destroyed_with_the_base_image_that_an_orphan_is_renaming(
     configd.put("nodes/hp1/qemu-server/100.conf", format!("scsi0: {}\ntemplate: 1\n", volume.volume_id));
     guests.orphans.add(vec![vmid], exited.clone());
 
-    let mut destroy = Box::pin(create::destroy::destroy(&guests, vmid, false, Caller::USER, false));
+    let mut destroy = Box::pin(create::destroy(&guests, vmid, api::DestroyRequest::default()));
     assert!(timeout(POLL_INTERVAL * 3, &mut destroy).await.is_err());
     let base = Path::new(&volume.path).with_file_name("base-100-disk-0.raw");
     fs::rename(&volume.path, &base).unwrap();
@@ -67,7 +67,9 @@ async fn the_name_of_a_volume_is_freed_only_after_the_orphans_of_its_guest_have_
         let keys = ["unused0".to_owned()];
         let mut deletion = Box::pin(async {
             if is_destroyed {
-                create::destroy::destroy(&guests, vmid, false, Caller::user(true), false).await.map(drop)
+                create::destroy(&guests, vmid, api::DestroyRequest { skip_lock: true, ..Default::default() })
+                    .await
+                    .map(drop)
             } else {
                 unlink::delete_unused(&guests, vmid, &keys, "", Caller::user(true)).await.map(drop)
             }
@@ -151,9 +153,14 @@ async fn an_operator_and_a_migration_free_no_volume_while_an_orphan_of_its_guest
     let stray = guests.volumes.allocate("local", vmid, 512, None, "").await.unwrap();
     let moved = guests.volumes.allocate("local", vmid, 512, None, "").await.unwrap();
     guests.orphans.add(vec![vmid], exited.clone());
-    let ids = std::slice::from_ref(&moved.volume_id);
+    let request = api::ReleaseSourceRequest {
+        vmid: vmid.get(),
+        migration_id: "m-1".into(),
+        nocheck: true,
+        free_volumes: vec![moved.volume_id.clone()],
+    };
     let free = || Box::pin(delete_content(&guests, &stray.volume_id, false, Access::Full));
-    let release = || Box::pin(release_source(&guests, vmid, "m-1", true, ids));
+    let release = || Box::pin(release_source(&guests, &request));
     let exist = || [&stray, &moved].map(|volume| Path::new(&volume.path).exists());
 
     let (freed, released) = tokio::join!(free(), release());
@@ -161,11 +168,14 @@ async fn an_operator_and_a_migration_free_no_volume_while_an_orphan_of_its_guest
         matches!(freed, Err(Error::Registry(RegistryError::Volume(VolumeError::ToolRunning(100))))),
         "{freed:?}"
     );
-    assert_eq!(released.unwrap().1, [format!("{}: {}", moved.volume_id, VolumeError::ToolRunning(100))]);
+    assert_eq!(
+        released.unwrap().left_over,
+        [format!("{}: {}", moved.volume_id, VolumeError::ToolRunning(100))]
+    );
     assert_eq!(exist(), [true, true]);
 
     exited.cancel();
     free().await.unwrap();
-    assert!(release().await.unwrap().1.is_empty());
+    assert!(release().await.unwrap().left_over.is_empty());
     assert_eq!(exist(), [false, false]);
 }

@@ -264,9 +264,7 @@ async fn an_interrupted_conversion_to_base_images_is_completed_or_destroyed_with
         fs::rename(&paths[0], &bases[0]).unwrap();
 
         if is_destroyed {
-            crate::ops::create::destroy::destroy(&guests, vmid(), false, crate::admit::Caller::USER, false)
-                .await
-                .unwrap();
+            crate::ops::create::destroy(&guests, vmid(), Default::default()).await.unwrap();
         }
         recover(&guests).await;
         assert_eq!(configd.text(HERE), (!is_destroyed).then(|| text.replace("/vm-", "/base-")));

@@ -164,7 +164,7 @@ fn unexpected_exit(stderr: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashMap;
+    use quorate_proto::guest::v1::CommitRequest;
 
     use super::*;
     use crate::{
@@ -185,7 +185,13 @@ mod tests {
         assert_eq!(migrated_to(&source, vmid).await, None);
         assert!(!has_arrived(&target, vmid).await);
 
-        migrate::source::commit(&source, vmid, "m-1", "hp2", &HashMap::new()).await.unwrap();
+        let request = CommitRequest {
+            vmid: vmid.get(),
+            migration_id: "m-1".into(),
+            target: "hp2".into(),
+            ..Default::default()
+        };
+        migrate::source::commit(&source, &request).await.unwrap();
         assert_eq!(migrated_to(&source, vmid).await.as_deref(), Some("hp2"));
         assert!(has_arrived(&target, vmid).await);
         assert_eq!(migrated_to(&target, vmid).await, None);

@@ -10,7 +10,7 @@ mod vm;
 use std::sync::Arc;
 
 use guestd_qemu::{mirror, vm::Vm};
-use guestd_registry::{CREATE_LOCK, LoadedConfig};
+use guestd_registry::CREATE_LOCK;
 use guestd_replication::guard;
 use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, VolumeId, container::Mount, keys::KeyError, references};
@@ -19,7 +19,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::live_copy;
 use crate::{
-    admit::{Caller, Intent, Released, admit},
+    admit::{Admitted, Caller, Intent, Released, admit},
     checks::network_trial,
     error::{Error, RegistryError},
     guests::{Guests, Task},
@@ -51,8 +51,7 @@ pub(crate) async fn move_disk(
     super::templates::wait_for_renames(guests, vmid).await?;
     let mut guest = admit(guests, (vmid, kind), Intent::ReadDisks, Caller::USER).await?;
     guest.check_digest(&request.digest)?;
-    let (old, plan) =
-        plan_move(guests, vmid, &guest, request).await.map_err(Error::about_key(&request.disk))?;
+    let (old, plan) = plan_move(&guest, request).await.map_err(Error::about_key(&request.disk))?;
     let config = guest.config.clone();
     let moved = async {
         guest.lock(&task.operation, CREATE_LOCK, |record| record.mirror = kind == GuestKind::Vm).await?;
@@ -76,39 +75,29 @@ pub(crate) async fn move_disk(
 }
 
 /// Validates a move, and returns the volume that it replaces.
-async fn plan_move(
-    guests: &Guests,
-    vmid: Vmid,
-    loaded: &LoadedConfig,
-    request: &MoveDiskRequest,
-) -> Result<(VolumeId, Plan), Error> {
-    match loaded.kind {
+async fn plan_move(guest: &Admitted<'_>, request: &MoveDiskRequest) -> Result<(VolumeId, Plan), Error> {
+    let (guests, vmid) = (guest.guests(), guest.vmid());
+    match guest.kind {
         GuestKind::Vm => {
-            let disk = vm::find(guests, &loaded.config, request).await?;
-            check_source(guests, vmid, loaded, request, &disk.volume).await?;
+            let disk = vm::find(guests, &guest.config, request).await?;
+            check_source(guest, request, &disk.volume).await?;
             guard::check_move(guests, vmid, &disk.key, &disk.volume).await?;
             Ok((disk.volume.clone(), Plan::Vm(vm::plan(guests, vmid, request, disk).await?)))
         }
         GuestKind::Container if guests.is_running(vmid) => Err(RegistryError::Running(vmid.get()).into()),
         GuestKind::Container => {
-            let (mount, old) = container::find(&loaded.config, request)?;
-            check_source(guests, vmid, loaded, request, &old).await?;
+            let (mount, old) = container::find(&guest.config, request)?;
+            check_source(guest, request, &old).await?;
             Ok((old, Plan::Container(mount)))
         }
     }
 }
 
 /// Like [`check_movable`], and also rejects the deletion of a volume that another guest needs.
-async fn check_source(
-    guests: &Guests,
-    vmid: Vmid,
-    loaded: &LoadedConfig,
-    request: &MoveDiskRequest,
-    old: &VolumeId,
-) -> Result<(), Error> {
-    check_movable(vmid, loaded.kind, &loaded.config, request, old)?;
+async fn check_source(guest: &Admitted<'_>, request: &MoveDiskRequest, old: &VolumeId) -> Result<(), Error> {
+    check_movable(guest.vmid(), guest.kind, &guest.config, request, old)?;
     if request.delete {
-        guests.volumes.check_removable(vmid, &[old.without_base()]).await?;
+        guest.guests().volumes.check_removable(guest.vmid(), &[old.without_base()]).await?;
     }
     Ok(())
 }

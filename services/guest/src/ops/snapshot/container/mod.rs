@@ -115,13 +115,13 @@ pub(super) async fn plan_deletion(
 /// Validates a rollback, and the start that follows if it `starts`, and copies the snapshot's copies. A volume is replaced
 /// if the snapshot has a copy of its file system under the same key and path; the others become unused.
 pub(super) async fn plan_rollback(
-    guests: &Guests,
+    guest: &Admitted<'_>,
     operation: &Operation,
-    config: &VmConfig,
     (name, snapshot): (&str, &VmConfig),
     starts: bool,
 ) -> Result<Rollback, Error> {
-    let (vmid, mut snapshot) = (operation.vmid(), snapshot.clone());
+    let (guests, vmid, config) = (guest.guests(), guest.vmid(), &guest.config);
+    let mut snapshot = snapshot.clone();
     if starts {
         settings::check(vmid, GuestKind::Container, &rolled_back(config, name, &snapshot))?;
     }
@@ -140,10 +140,8 @@ pub(super) async fn plan_rollback(
             return Err(unsupported(&mount, "it has no such snapshot; nothing was rolled back"));
         }
         if present.iter().any(|one| one.volume() == mount.volume()) {
-            return Err(unsupported(
-                &mount,
-                "the snapshot has no copy of this volume; nothing was rolled back",
-            ));
+            let reason = "the snapshot has no copy of this volume; nothing was rolled back";
+            return Err(unsupported(&mount, reason));
         }
         let current = kept.get(&mount.key).and_then(|line| Mount::parse(&mount.key, line).ok());
         let current = current.filter(|current| current.target == mount.target);
@@ -190,13 +188,8 @@ pub(super) async fn revert(
 }
 
 /// Logs the volumes that a rollback has detached.
-pub(super) async fn log_detached(
-    guests: &Guests,
-    vmid: Vmid,
-    name: &str,
-    former: &VmConfig,
-    next: &VmConfig,
-) {
+pub(super) async fn log_detached(guest: &Admitted<'_>, name: &str, former: &VmConfig) {
+    let (guests, vmid, next) = (guest.guests(), guest.vmid(), &guest.config);
     let present = references::active(former);
     for Reference { key, text, .. } in references::active(next).into_iter().filter(Reference::is_unused) {
         if present.iter().any(|one| !one.is_unused() && one.text == text) {

@@ -14,7 +14,7 @@ use guest_core::command_line::Running;
 use guestd_qemu::{agent, vm::Vm};
 use guestd_registry::{LoadedConfig, engine::Operation};
 use guestd_replication::{guard, snapshot as replicated};
-use guestd_volumes::{has_native_snapshots, reserve, state_file};
+use guestd_volumes::{has_native_snapshots, reserve, state_file::STATE_BYTES};
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
@@ -67,6 +67,11 @@ fn is_copied(disk: &Disk) -> bool {
 /// The volume with a snapshot's copy of the TPM's state.
 fn tpm_copy(snapshot: &VmConfig) -> Option<VolumeId> {
     snapshot.get(TPM_COPY)?.parse().ok()
+}
+
+async fn copy_tpm_state(guests: &Guests, from: &VolumeId, to: &VolumeId) -> Result<(), Error> {
+    guests.volumes.copy_state(from, &guests.volumes.volume_path(to).await?, STATE_BYTES).await?;
+    Ok(())
 }
 
 /// The keys of the disks that a VM has open for writing; none if it is stopped.
@@ -152,15 +157,10 @@ pub(super) async fn take(
     }
     for disk in &files {
         if is_copied(disk) {
-            let (copy, _) = guests
-                .volumes
-                .allocate_in(operation, disk.volume.storage(), state_file::STATE_BYTES, Some(Format::Raw))
-                .await?;
+            let (storage, format) = (disk.volume.storage(), Some(Format::Raw));
+            let (copy, _) = guests.volumes.allocate_in(operation, storage, STATE_BYTES, format).await?;
             snapshot.set(TPM_COPY, &copy.to_string());
-            guests
-                .volumes
-                .copy_state(&disk.volume, &guests.volumes.volume_path(&copy).await?, state_file::STATE_BYTES)
-                .await?;
+            copy_tpm_state(guests, &disk.volume, &copy).await?;
         } else {
             guests.storages.snapshot_volume(&disk.volume, SnapshotAction::Create, name).await?;
         }
@@ -170,15 +170,15 @@ pub(super) async fn take(
             together::snapshot_together(guests, vmid, vm.as_deref(), (name, &*snapshot), &native, &live).await
         }
         Some(vm) if memory => run_job(vm, "snapshot-save", name, &block_nodes(&live)).await,
-        Some(vm) => snapshot_live_disks(guests, vm, name, &live).await,
+        Some(vm) => while_frozen(guests, vm, name, snapshot_qcow2_disks(vm, name, &live)).await,
         None => Ok(()),
     }
 }
 
-/// Snapshots the disks of a running VM at one instant, with its file systems frozen if it has a guest agent.
-async fn snapshot_live_disks(guests: &Guests, vm: &Vm, name: &str, disks: &[Disk]) -> Result<(), Error> {
+/// Runs `take`, which takes the snapshot `name`, with the VM's file systems frozen if it has a guest agent.
+async fn while_frozen<T>(guests: &Guests, vm: &Vm, name: &str, take: impl Future<Output = T>) -> T {
     let message = agent::freeze(vm).await;
-    let taken = snapshot_qcow2_disks(vm, name, disks).await;
+    let taken = take.await;
     agent::thaw(vm).await;
     if let Some(message) = message {
         guests.cluster_log(Priority::Info, format!("guest {}: snapshot '{name}': {message}", vm.vmid)).await;
@@ -188,14 +188,12 @@ async fn snapshot_live_disks(guests: &Guests, vm: &Vm, name: &str, disks: &[Disk
 
 /// Checks that a snapshot can be deleted from its images, and returns the volumes that it has for itself.
 pub(super) async fn plan_deletion(
-    guests: &Guests,
-    vmid: Vmid,
-    now: &VmConfig,
+    guest: &Admitted<'_>,
     (name, snapshot): (&str, &VmConfig),
     force: bool,
 ) -> Result<Vec<VolumeId>, Error> {
     if !force {
-        delete_from_images(guests, vmid, now, (name, snapshot), true).await?;
+        delete_from_images(guest.guests(), guest.vmid(), &guest.config, (name, snapshot), true).await?;
     }
     Ok(memory::volume_of(snapshot).into_iter().chain(tpm_copy(snapshot)).collect())
 }
@@ -391,12 +389,11 @@ pub(super) fn has_memory(snapshot: &VmConfig) -> bool {
 
 /// Validates a rollback, and the start that follows if it `starts`.
 pub(super) async fn plan_rollback(
-    guests: &Guests,
-    vmid: Vmid,
-    now: &VmConfig,
+    guest: &Admitted<'_>,
     (name, snapshot): (&str, &VmConfig),
     starts: bool,
 ) -> Result<Rollback, Error> {
+    let (guests, vmid, now) = (guest.guests(), guest.vmid(), &guest.config);
     let disks = disks_to_revert(guests, vmid, name, snapshot).await?;
     let next = rolled_back(now, name, snapshot);
     if has_memory(snapshot) {
@@ -424,16 +421,7 @@ pub(super) async fn revert(
     guest.allow_overwrite(&volumes).await?;
     for disk in disks {
         match tpm_copy(snapshot).filter(|_| is_copied(disk)) {
-            Some(copy) => {
-                guests
-                    .volumes
-                    .copy_state(
-                        &copy,
-                        &guests.volumes.volume_path(&disk.volume).await?,
-                        state_file::STATE_BYTES,
-                    )
-                    .await?;
-            }
+            Some(copy) => copy_tpm_state(guests, &copy, &disk.volume).await?,
             None => guests.storages.snapshot_volume(&disk.volume, SnapshotAction::RollBack, name).await?,
         }
     }

@@ -2,14 +2,13 @@
 
 use std::fs::File;
 
-use guestd_qemu::{agent, vm::Vm};
+use guestd_qemu::vm::Vm;
 use guestd_replication::snapshot as replicated;
-use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, VolumeId, references::Disk, volume::Access};
 use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 
-use super::{block_nodes, memory, run_job, snapshot_qcow2_disks};
+use super::{block_nodes, memory, run_job, snapshot_qcow2_disks, while_frozen};
 use crate::{error::Error, guests::Guests};
 
 /// Snapshots these volumes, and the qcow2 disks `live` of a running VM, at one instant. The VM is paused meanwhile, which
@@ -57,15 +56,9 @@ pub(super) async fn snapshot_together(
         let saved = saved.await;
         return saved.and(memory::detach(vm).await);
     }
-    let message = agent::freeze(vm).await;
-    let taken = vm.while_paused(async {
+    let take = vm.while_paused(async {
         create.await?;
         snapshot_qcow2_disks(vm, name, live).await
     });
-    let taken = taken.await;
-    agent::thaw(vm).await;
-    if let Some(message) = message {
-        guests.cluster_log(Priority::Info, format!("guest {}: snapshot '{name}': {message}", vm.vmid)).await;
-    }
-    taken
+    while_frozen(guests, vm, name, take).await
 }
