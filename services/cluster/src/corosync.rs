@@ -133,7 +133,7 @@ pub async fn read(node: &LocalNode, what: &str) -> Result<CurrentConf> {
         return Err(match ring_obstacle(node).await {
             Some(why) => {
                 let message = format!("{what}: this node has a corosync.conf but no ring: {why}");
-                Error::new(Code::FailedPrecondition, Reason::NoRing, message)
+                Error::precondition(Reason::NoRing, message)
             }
             None => not_in_cluster(&node.root, what),
         });
@@ -161,7 +161,7 @@ pub fn not_in_cluster(root: &Root, what: &str) -> Error {
         }
         false => "this node is not in a cluster; create one with 'pvecm create' or join one with 'pvecm add'",
     };
-    Error::new(Code::FailedPrecondition, Reason::NotInCluster, format!("{what}: {why}"))
+    Error::precondition(Reason::NotInCluster, format!("{what}: {why}"))
 }
 
 /// Updates corosync.conf by compare-and-swap. `change` is called with the current file on every attempt.
@@ -241,7 +241,7 @@ pub enum Change<T> {
 
 fn invalid(what: &str, errors: &ConfErrors) -> Error {
     let message = format!("{what}: the new corosync.conf would be invalid, {NOTHING_CHANGED}: {errors}");
-    Error::new(Code::FailedPrecondition, Reason::ConfigurationInvalid, message)
+    Error::precondition(Reason::ConfigurationInvalid, message)
 }
 
 #[cfg(test)]

@@ -177,18 +177,9 @@ impl Clusterd {
                 lifecycle::maintenance::run(&node).await;
             }
         });
-        tasks.spawn("override-end", {
-            let node = node.clone();
-            async move { lifecycle::override_end::log_until_shutdown(&node).await }
-        });
-        tasks.spawn("override-expiry", {
-            let node = node.clone();
-            async move { lifecycle::override_expiry::lift_until_shutdown(&node).await }
-        });
-        tasks.spawn("file-override", {
-            let node = node.clone();
-            async move { lifecycle::file_override::log_until_shutdown(&node).await }
-        });
+        tasks.spawn("override-end", lifecycle::override_end::log_until_shutdown(node.clone()));
+        tasks.spawn("override-expiry", lifecycle::override_expiry::lift_until_shutdown(node.clone()));
+        tasks.spawn("file-override", lifecycle::file_override::log_until_shutdown(node.clone()));
         tasks.spawn("operations", async move {
             node.shutdown.cancelled().await;
             node.tasks.close();

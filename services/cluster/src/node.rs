@@ -173,7 +173,7 @@ impl LocalNode {
     pub fn require_address(&self, what: &str) -> Result<()> {
         let Some(why) = &self.address_error else { return Ok(()) };
         let message = format!("{what}: {why}; {NOTHING_CHANGED}");
-        Err(Error::new(Code::FailedPrecondition, Reason::AddressNotUsable, message))
+        Err(Error::precondition(Reason::AddressNotUsable, message))
     }
 
     /// Runs `work` to completion even if the caller disconnects.
@@ -217,7 +217,7 @@ impl LocalNode {
 }
 
 fn not_quorate(what: &str, votes: &QuorumStatus) -> Error {
-    let error = |message| Error::new(Code::FailedPrecondition, Reason::NotQuorate, message);
+    let error = |message| Error::precondition(Reason::NotQuorate, message);
     if !votes.ring_present && !votes.reason.is_empty() {
         // The other nodes' state is unknown, so suggesting an override would be unsafe.
         return error(format!("{what}: no quorum: {}; {NOTHING_CHANGED}", votes.reason));

@@ -10,8 +10,7 @@ use quorate_formats::{
     settings::NODE,
 };
 use quorate_proto::cluster::v1::{self as api, node_options_service_server::NodeOptionsService};
-use quorate_types::Reason;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::{
     LocalNode,
@@ -29,9 +28,7 @@ impl Service {
         let (text, version) =
             store.read(&path).await?.map(|file| (file.text(), file.version)).unwrap_or_default();
         if !request.digest.is_empty() && request.digest != digest(&text) {
-            let message =
-                format!("{path} was modified concurrently (digest mismatch): read it again and retry");
-            return Err(Error::new(Code::Aborted, Reason::DigestMismatch, message));
+            return Err(Error::digest_mismatch(&path));
         }
         let mut options = NodeOptions::parse(&text);
         let sorted: BTreeMap<_, _> = request.options.iter().collect();
@@ -41,7 +38,7 @@ impl Service {
             return Err(Error::invalid_parameters(problems));
         }
         if request.options.iter().any(|(key, value)| key.starts_with("acme") && !value.is_empty()) {
-            OrderConfig::of_node(&options.entries()).map_err(|why| Error::invalid_parameters(vec![why]))?;
+            OrderConfig::of_node(&options.entries()).map_err(Error::invalid_parameter)?;
         }
         if version == 0 {
             self.0.store.create_dir_all(&format!("nodes/{}", self.0.name)).await?;

@@ -3,7 +3,6 @@
 use corosync_conf::ClusterConf;
 use quorate_proto::quorum::v1::QuorumStatus;
 use quorate_types::Reason;
-use tonic::Code;
 
 use crate::{
     checks::NOTHING_CHANGED,
@@ -45,5 +44,5 @@ pub(crate) fn check(
         "{what}: the cluster would lose quorum, with {present} of {expected} votes; first start the offline nodes, or remove \
          them with 'pvecm delnode'; {NOTHING_CHANGED}"
     );
-    Err(Error::new(Code::FailedPrecondition, Reason::QuorumWouldBeLost, message))
+    Err(Error::precondition(Reason::QuorumWouldBeLost, message))
 }

@@ -2,7 +2,6 @@
 
 use corosync_conf::{ClusterConf, ConfErrors, Tree};
 use quorate_types::Reason;
-use tonic::Code;
 
 use crate::{
     checks::NOTHING_CHANGED,
@@ -31,7 +30,7 @@ impl CurrentConf {
         let (conf, tree) = checked.map_err(|errors| {
             let message =
                 format!("{what}: the cluster's corosync.conf is invalid, {NOTHING_CHANGED}: {errors}");
-            Error::new(Code::FailedPrecondition, Reason::ConfigurationInvalid, message)
+            Error::precondition(Reason::ConfigurationInvalid, message)
         })?;
         Ok(Self { file_version, tree, conf })
     }

@@ -164,7 +164,7 @@ fn differ(what: &str, stored: u64, differences: &[ConfDifference]) -> Error {
          node), and retry",
         each.join(", ")
     );
-    Error::new(Code::FailedPrecondition, Reason::ConfDiffers, message).with("next_config_version", next)
+    Error::precondition(Reason::ConfDiffers, message).with("next_config_version", next)
 }
 
 #[cfg(test)]

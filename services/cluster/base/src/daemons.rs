@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
+use quorate_client::Watch;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
@@ -13,7 +14,8 @@ use quorate_proto::{
     quorum::v1::{self as quorum, QuorumStatus, quorum_service_client::QuorumServiceClient},
 };
 use tonic_health::pb::{
-    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
+    health_client::HealthClient,
 };
 
 use crate::error::Result;
@@ -27,7 +29,7 @@ pub const RELOAD: Duration = Duration::from_secs(20);
 const HEALTH_CHECK: Duration = Duration::from_secs(2);
 
 /// One reconnecting channel per daemon. Cheap to clone.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Daemons {
     root: Root,
     channels: Arc<Mutex<BTreeMap<String, DaemonChannel>>>,
@@ -103,5 +105,15 @@ impl Daemons {
     pub async fn health(&self, daemon: &str) -> Result<ServingStatus> {
         let request = deadline(HealthCheckRequest::default(), HEALTH_CHECK);
         Ok(HealthClient::new(self.channel(daemon)).check(request).await?.into_inner().status())
+    }
+
+    /// Follows the health of a daemon's service; the empty name stands for the whole daemon.
+    #[must_use]
+    pub fn watch_health(&self, daemon: &str, service: &'static str) -> Watch<HealthCheckResponse> {
+        let client = HealthClient::new(self.channel(daemon));
+        Watch::new(move || {
+            let mut client = client.clone();
+            async move { client.watch(HealthCheckRequest { service: service.to_owned() }).await }
+        })
     }
 }

@@ -33,17 +33,14 @@ enum Kind {
     Rejected {
         reason: Reason,
         metadata: Vec<(&'static str, String)>,
+        /// One line per problem.
+        lines: Vec<String>,
     },
     InvalidField {
         field: String,
         description: String,
     },
     Preconditions(Vec<Violation>),
-    Problems {
-        reason: Reason,
-        lines: Vec<String>,
-        remedy: Option<String>,
-    },
     /// The error of another daemon or node, or one from the journal. Its details are relayed unchanged, even if this release
     /// does not know them.
     Upstream(Status),
@@ -56,7 +53,12 @@ impl Error {
 
     /// An error with a reason.
     pub fn new(code: Code, reason: Reason, message: impl Into<String>) -> Self {
-        Self::of_kind(code, message, Kind::Rejected { reason, metadata: Vec::new() })
+        Self::of_kind(code, message, Kind::Rejected { reason, metadata: Vec::new(), lines: Vec::new() })
+    }
+
+    /// FAILED_PRECONDITION with a reason: the request is valid, but the present state does not allow it.
+    pub fn precondition(reason: Reason, message: impl Into<String>) -> Self {
+        Self::new(Code::FailedPrecondition, reason, message)
     }
 
     /// An error for which the API defines no reason.
@@ -65,8 +67,13 @@ impl Error {
     }
 
     /// INTERNAL.
-    pub fn internal(message: impl Into<String>) -> Self {
-        Self::without_reason(Code::Internal, message)
+    pub fn internal(cause: impl ToString) -> Self {
+        Self::without_reason(Code::Internal, cause.to_string())
+    }
+
+    /// INVALID_ARGUMENT without a reason or a field.
+    pub fn invalid_argument(cause: impl ToString) -> Self {
+        Self::without_reason(Code::InvalidArgument, cause.to_string())
     }
 
     /// INVALID_ARGUMENT for one field of the request.
@@ -80,23 +87,23 @@ impl Error {
         Self::of_kind(Code::FailedPrecondition, message, Kind::Preconditions(violations))
     }
 
-    /// An error with one line per problem and an optional remedy. On the wire, the lines are `BadRequest` violations without
-    /// a field, and the remedy is the metadata `next`.
-    pub fn with_lines(
-        code: Code,
-        reason: Reason,
-        message: impl Into<String>,
-        lines: Vec<String>,
-        remedy: Option<String>,
-    ) -> Self {
-        Self::of_kind(code, message, Kind::Problems { reason, lines, remedy })
-    }
-
     /// `INVALID_PARAMETERS`, with one line per problem.
     #[must_use]
     pub fn invalid_parameters(problems: Vec<String>) -> Self {
         let message = format!("invalid parameters; {NOTHING_CHANGED}");
-        Self::with_lines(Code::InvalidArgument, Reason::InvalidParameters, message, problems, None)
+        Self::new(Code::InvalidArgument, Reason::InvalidParameters, message).with_lines(problems)
+    }
+
+    /// `INVALID_PARAMETERS` for a single problem.
+    pub fn invalid_parameter(problem: impl ToString) -> Self {
+        Self::invalid_parameters(vec![problem.to_string()])
+    }
+
+    /// `DIGEST_MISMATCH`: the file has changed since the caller read it.
+    #[must_use]
+    pub fn digest_mismatch(path: &str) -> Self {
+        let message = format!("{path} was modified concurrently (digest mismatch): read it again and retry");
+        Self::new(Code::Aborted, Reason::DigestMismatch, message)
     }
 
     /// The error of a procedure that stopped on request.
@@ -131,7 +138,7 @@ impl Error {
             _ => None,
         });
         match mismatch {
-            Some(mismatch) => Self::new(Code::FailedPrecondition, Reason::FingerprintMismatch, message)
+            Some(mismatch) => Self::precondition(Reason::FingerprintMismatch, message)
                 .with("expected", mismatch.expected)
                 .with("found", mismatch.found),
             None => Self::new(Code::Unavailable, errors[0].reason(), message),
@@ -151,6 +158,21 @@ impl Error {
             metadata.extend(entries.into_iter().map(|(key, value)| (key, value.to_string())));
         }
         self
+    }
+
+    /// Adds one line per problem to an error from [`Error::new`]. On the wire, they are `BadRequest` violations without a field.
+    #[must_use]
+    pub fn with_lines(mut self, problems: impl IntoIterator<Item = String>) -> Self {
+        if let Kind::Rejected { lines, .. } = &mut *self.kind {
+            lines.extend(problems);
+        }
+        self
+    }
+
+    /// Adds the remedy, if there is one, as the metadata `next`.
+    #[must_use]
+    pub fn with_remedy<'a>(self, remedy: impl Into<Option<&'a str>>) -> Self {
+        self.with_all(remedy.into().map(|remedy| ("next", remedy)))
     }
 
     /// Prefixes the message with the operation that failed.
@@ -251,7 +273,9 @@ impl From<Error> for Status {
     fn from(Error { code, message, kind }: Error) -> Self {
         match *kind {
             Kind::Unclassified => Self::new(code, message),
-            Kind::Rejected { reason, metadata } => status::error(code, reason, message, metadata),
+            Kind::Rejected { reason, metadata, lines } => {
+                Self::with_error_details(code, message, details(reason, metadata, lines))
+            }
             Kind::InvalidField { field, description } => Self::with_error_details(
                 code,
                 message,
@@ -260,16 +284,13 @@ impl From<Error> for Status {
             Kind::Preconditions(violations) => {
                 Self::with_error_details(code, message, checks::details(violations))
             }
-            Kind::Problems { reason, lines, remedy } => {
-                Self::with_error_details(code, message, problem_details(reason, lines, remedy))
-            }
             Kind::Upstream(status) => Self::with_details(code, message, status.details().to_vec().into()),
         }
     }
 }
 
-fn problem_details(reason: Reason, lines: Vec<String>, remedy: Option<String>) -> ErrorDetails {
-    let metadata: HashMap<_, _> = remedy.map(|remedy| ("next".to_owned(), remedy)).into_iter().collect();
+fn details(reason: Reason, metadata: Vec<(&str, String)>, lines: Vec<String>) -> ErrorDetails {
+    let metadata: HashMap<_, _> = metadata.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
     let mut details = ErrorDetails::with_error_info(reason.as_str(), DOMAIN, metadata);
     if !lines.is_empty() {
         let violations: Vec<_> = within_trailer(lines).map(|line| FieldViolation::new("", line)).collect();
@@ -306,7 +327,7 @@ impl From<quorate_client::Error> for Error {
 
 impl From<CaError> for Error {
     fn from(error: CaError) -> Self {
-        Self::new(Code::FailedPrecondition, Reason::CertificateFailed, chain(&error))
+        Self::precondition(Reason::CertificateFailed, chain(&error))
     }
 }
 
@@ -318,8 +339,7 @@ impl From<IdentityError> for Error {
 
 impl From<quorate_state::Newer> for Error {
     fn from(error: quorate_state::Newer) -> Self {
-        Self::new(Code::FailedPrecondition, Reason::StateFormatNewer, error.to_string())
-            .with("path", &error.file)
+        Self::precondition(Reason::StateFormatNewer, error.to_string()).with("path", &error.file)
     }
 }
 
@@ -327,7 +347,7 @@ impl From<quorate_state::FileError> for Error {
     fn from(error: quorate_state::FileError) -> Self {
         match error {
             quorate_state::FileError::Newer(newer) => newer.into(),
-            quorate_state::FileError::Unreadable { .. } => Self::internal(error.to_string()),
+            quorate_state::FileError::Unreadable { .. } => Self::internal(error),
         }
     }
 }

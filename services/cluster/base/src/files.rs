@@ -36,7 +36,7 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> Result<()> {
 pub fn replace_state(path: &Path, value: &impl Serialize, mode: u32) -> Result<()> {
     Format::V1.check_file(path)?;
     let content = serde_json::to_vec(&Format::V1.marked(value));
-    replace(path, &content.map_err(|error| Error::internal(error.to_string()))?, mode)
+    replace(path, &content.map_err(Error::internal)?, mode)
 }
 
 /// Reads a file; `None` if it does not exist.

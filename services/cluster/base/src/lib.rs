@@ -40,5 +40,13 @@ pub fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T>> {
     let task = tokio::task::spawn_blocking(work);
-    async { task.await.map_err(|error| Error::internal(error.to_string())) }
+    async { task.await.map_err(Error::internal) }
+}
+
+/// Joins the first `max` items for a message, and counts the others: `a, b and 3 more`.
+#[must_use]
+pub fn abridged(items: impl ExactSizeIterator<Item = impl ToString>, max: usize) -> String {
+    let more = items.len().saturating_sub(max);
+    let named = items.take(max).map(|item| item.to_string()).collect::<Vec<_>>().join(", ");
+    if more > 0 { format!("{named} and {more} more") } else { named }
 }

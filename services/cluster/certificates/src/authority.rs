@@ -67,7 +67,7 @@ impl From<Problem> for Error {
     fn from(problem: Problem) -> Self {
         let message = format!("{problem}; {}", problem.remedy());
         match problem {
-            Problem::Damaged => Self::new(Code::FailedPrecondition, Reason::CertificateFailed, message),
+            Problem::Damaged => Self::precondition(Reason::CertificateFailed, message),
             _ => Self::without_reason(Code::FailedPrecondition, message),
         }
     }

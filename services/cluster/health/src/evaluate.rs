@@ -271,10 +271,7 @@ fn of_node(node: &NodeReport, answer: &NodeResponse, lost: &[u32], found: &mut V
         );
     }
     of_host(facts, &mut add);
-    let mut add = |check: &str, id: Reason, object: &str, reason: String, way_out: &str| {
-        found.push(from_check(check, error(id, &node.name, object, reason, way_out)));
-    };
-    of_links(facts, lost, &mut add);
+    found.extend(of_links(&node.name, facts, lost));
     let connected = facts.links.iter().filter(|link| link.connected && !lost.contains(&link.node_id));
     found.extend(connected.filter_map(|link| of_latency(&node.name, link)));
 }
@@ -331,23 +328,18 @@ fn of_host(facts: &NodeFacts, add: &mut impl FnMut(Reason, String, &str)) {
     }
 }
 
-fn of_links(facts: &NodeFacts, lost: &[u32], add: &mut impl FnMut(&str, Reason, &str, String, &str)) {
+/// The links that are down, and those whose MTU depends on the peer.
+fn of_links(node: &str, facts: &NodeFacts, lost: &[u32]) -> Vec<Finding> {
+    let mut found = Vec::new();
     let mut mtus: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for link in facts.links.iter().filter(|link| !lost.contains(&link.node_id)) {
-        let to = format!("link {} to node {}", link.link, link.node_id);
-        let check = format!("{LINKS}/{}", link.node_id);
-        let object = format!("link:{}/{}", link.link, link.node_id);
+        let (number, peer) = (link.link, link.node_id);
         if !link.connected {
-            add(
-                &check,
-                Reason::LinkDown,
-                &object,
-                format!("{to} is down"),
-                "check cable, switch, address and firewall (UDP 5405)",
-            );
-            continue;
-        }
-        if link.mtu > 0 {
+            let reason = format!("link {number} to node {peer} is down");
+            let remedy = "check cable, switch, address and firewall (UDP 5405)";
+            let down = error(Reason::LinkDown, node, &format!("link:{number}/{peer}"), reason, remedy);
+            found.push(from_check(&format!("{LINKS}/{peer}"), down));
+        } else if link.mtu > 0 {
             mtus.entry(link.link).or_default().push(link.mtu);
         }
     }
@@ -356,15 +348,12 @@ fn of_links(facts: &NodeFacts, lost: &[u32], add: &mut impl FnMut(&str, Reason, 
             && least != most
         {
             let reason = format!("the MTU of link {link} is {least} to {most} bytes, depending on the peer");
-            add(
-                LINKS,
-                Reason::MtuDiffers,
-                &format!("link:{link}"),
-                reason,
-                "set the same MTU on all NICs and switch ports of the link",
-            );
+            let remedy = "set the same MTU on all NICs and switch ports of the link";
+            let differs = error(Reason::MtuDiffers, node, &format!("link:{link}"), reason, remedy);
+            found.push(from_check(LINKS, differs));
         }
     }
+    found
 }
 
 /// Differences between nodes.

@@ -61,7 +61,7 @@ fn parse(content: &[u8]) -> Result<Vec<Mute>> {
                 format!("{PATH} is damaged: {error}; delete it with 'pvecm cfg rm {PATH}'")
             }
         };
-        Error::new(Code::FailedPrecondition, Reason::MutesInvalid, message)
+        Error::precondition(Reason::MutesInvalid, message)
     })?;
     let mute = |Entry { id, node, object, reason, until, user }| Mute {
         id,
@@ -84,7 +84,7 @@ fn print(mutes: Vec<Mute>) -> Result<Vec<u8>> {
         user,
     };
     let file = File { mutes: mutes.into_iter().map(entry).collect() };
-    serde_json::to_vec(&Format::V1.marked(&file)).map_err(|error| Error::internal(error.to_string()))
+    serde_json::to_vec(&Format::V1.marked(&file)).map_err(Error::internal)
 }
 
 /// The requested mute. `current` may have IDs that only a newer node knows.

@@ -157,9 +157,7 @@ fn vlan(interface: &InterfaceFacts) -> Option<String> {
 }
 
 fn abridged<T: Ord + ToString>(items: impl Iterator<Item = T>) -> String {
-    let all: BTreeSet<T> = items.collect();
-    let named = all.iter().take(NAMED_MAX).map(T::to_string).collect::<Vec<_>>().join(", ");
-    if all.len() > NAMED_MAX { format!("{named} and {} more", all.len() - NAMED_MAX) } else { named }
+    clusterd_base::abridged(BTreeSet::from_iter(items).into_iter(), NAMED_MAX)
 }
 
 fn of_network(nodes: &Nodes<'_>, net: IpNet, purpose: &str) -> Vec<Finding> {

@@ -69,33 +69,12 @@ pub(super) fn of_firewalls(nodes: &[(&str, &firewall::GetStatusResponse)]) -> Ve
     let mut found = Vec::new();
     let mut errors: BTreeMap<(&str, u32, &str), Vec<&str>> = BTreeMap::new();
     for &(node, status) in nodes {
-        match status.state() {
-            State::Failed => {
-                let reason = format!("its firewall rules cannot be installed: {}", status.reason);
-                found.push(finding(
-                    Reason::FirewallFailed,
-                    node,
-                    reason,
-                    "remove the cause, then run 'pve-firewall restart' there",
-                ));
-            }
-            State::Stopped => {
-                let reason =
-                    "its firewall is stopped: nothing is filtered, and guests with a firewall cannot start";
-                found.push(finding(
-                    Reason::FirewallStopped,
-                    node,
-                    reason.to_owned(),
-                    "run 'pve-firewall start' there",
-                ));
-            }
-            State::Unspecified | State::Disabled | State::Enabled => {}
-        }
+        found.extend(of_state(node, status));
         for problem in status.problems.iter().filter(|problem| !problem.warning) {
             errors.entry((&problem.file, problem.line, &problem.text)).or_default().push(node);
         }
     }
-    let mut found: Vec<_> = found.into_iter().map(|found| from_check(FIREWALL, found)).collect();
+
     for ((file, line, text), reporters) in errors {
         let reason = located(file, line, text);
         let way_out = "correct the file; 'pve-firewall status' shows which rules apply until then";
@@ -110,6 +89,25 @@ pub(super) fn of_firewalls(nodes: &[(&str, &firewall::GetStatusResponse)]) -> Ve
         }
     }
     found
+}
+
+/// The finding of a firewall that has failed or is stopped.
+fn of_state(node: &str, status: &firewall::GetStatusResponse) -> Option<Finding> {
+    let (id, reason, remedy) = match status.state() {
+        State::Failed => (
+            Reason::FirewallFailed,
+            format!("its firewall rules cannot be installed: {}", status.reason),
+            "remove the cause, then run 'pve-firewall restart' there",
+        ),
+        State::Stopped => (
+            Reason::FirewallStopped,
+            "its firewall is stopped: nothing is filtered, and guests with a firewall cannot start"
+                .to_owned(),
+            "run 'pve-firewall start' there",
+        ),
+        State::Unspecified | State::Disabled | State::Enabled => return None,
+    };
+    Some(from_check(FIREWALL, finding(id, node, reason, remedy)))
 }
 
 /// The text of a firewall problem, prefixed with its file and line if it has any.

@@ -46,7 +46,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<Finding>> {
         way_out,
         mute: None,
     };
-    Ok(saved.map_err(|error| Error::internal(error.to_string()))?.findings.into_iter().map(finding).collect())
+    Ok(saved.map_err(Error::internal)?.findings.into_iter().map(finding).collect())
 }
 
 /// Writes the list, unless the file is from a newer release.

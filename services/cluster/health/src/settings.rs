@@ -238,23 +238,12 @@ impl Report {
         let node = GuestPath::parse(path).map(|guest| guest.node);
         let reason = if found.key == path { found.to_string() } else { format!("{path}: {found}") };
         let object = format!("file:{path}:{}", found.key);
+        let remedy = if node.is_some() { REMOVE_FROM_GUEST } else { REMOVE };
+        let node = node.unwrap_or_default();
         if found.is_rejected() {
-            let remedy = if node.is_some() { REMOVE_FROM_GUEST } else { REMOVE };
-            self.findings.push(error(
-                Reason::SettingUnsupported,
-                node.unwrap_or_default(),
-                &object,
-                reason,
-                remedy,
-            ));
+            self.findings.push(error(Reason::SettingUnsupported, node, &object, reason, remedy));
         } else {
-            self.warnings.push(warning(
-                Reason::SettingIgnored,
-                node.unwrap_or_default(),
-                &object,
-                reason,
-                REMOVE,
-            ));
+            self.warnings.push(warning(Reason::SettingIgnored, node, &object, reason, REMOVE));
         }
     }
 

@@ -173,9 +173,7 @@ impl Apply {
         if !risks.involves_storage() {
             baseline.allow_reconnects();
         }
-        if context.is_cancelled() {
-            return Err(Error::cancelled());
-        }
+        context.check_not_cancelled()?;
         let deadline = since_boot() + WINDOW;
         *network.progress.lock() = Progress { deadline: Some(deadline), ..Progress::new(context.id()) };
         trial.create(&Plan { old: self.old.clone(), new: self.new.clone(), deadline }).map_err(not_ready)?;
@@ -286,8 +284,5 @@ impl Apply {
 }
 
 pub(super) fn describe(lost: &BTreeSet<String>) -> String {
-    let names: Vec<&str> = lost.iter().take(NAMES_MAX).map(String::as_str).collect();
-    let more =
-        if lost.len() > NAMES_MAX { format!(" and {} more", lost.len() - NAMES_MAX) } else { String::new() };
-    format!("the node does not reach {}{more}", names.join(", "))
+    format!("the node does not reach {}", clusterd_base::abridged(lost.iter(), NAMES_MAX))
 }

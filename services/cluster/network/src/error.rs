@@ -16,5 +16,5 @@ pub(crate) fn of_edit(error: network_core::Error) -> Error {
 
 pub(crate) fn not_ready(cause: impl std::fmt::Display) -> Error {
     let message = format!("cannot start a network trial: {cause}; {NOTHING_CHANGED}");
-    Error::new(Code::FailedPrecondition, Reason::NetworkNotReady, message)
+    Error::precondition(Reason::NetworkNotReady, message)
 }

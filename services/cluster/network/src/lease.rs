@@ -71,7 +71,8 @@ pub(super) async fn extend_all(node: &NodeAccess, peers: Vec<String>) -> Result<
 /// request that cannot be withdrawn expires by itself.
 pub(super) async fn release_all(node: &NodeAccess) {
     let own = lease_extension::withdraw(&node.root, node.name.as_str()).err().map(|error| error.to_string());
-    for failure in call_peers(node, needs::peers(node).await, true).await.into_iter().chain(own) {
+    let peers = needs::known_peers(node).await.unwrap_or_default();
+    for failure in call_peers(node, peers, true).await.into_iter().chain(own) {
         tracing::debug!(failure, "a lease stays extended");
     }
 }

@@ -135,10 +135,8 @@ async fn ports(node: &NodeAccess, kernel: &Snapshot) -> Result<Vec<Port>> {
         if guest.node != node.name.as_str() {
             continue;
         }
-        let (noun, folder, prefix) =
-            if guest.r#type == "lxc" { ("CT", "lxc", "veth") } else { ("VM", "qemu-server", "tap") };
-        let file = node.store.get(&format!("nodes/{}/{folder}/{}.conf", guest.node, guest.vmid)).await?;
-        let text = file.map(|file| file.text()).unwrap_or_default();
+        let (noun, prefix) = if guest.r#type == "lxc" { ("CT", "veth") } else { ("VM", "tap") };
+        let text = shares::config(node, &guest).await?;
         // Snapshots and pending values follow in sections.
         let lines = text.lines().take_while(|line| !line.trim_start().starts_with('['));
         for (key, value) in lines.filter_map(|line| key_value::Line::parse(line).entry()) {
@@ -191,11 +189,6 @@ pub(super) fn is_clustered(node: &NodeAccess) -> Result<bool> {
 
 pub(super) async fn resolve(host: &str) -> Option<IpAddr> {
     addresses::of_name(host.trim_matches(['[', ']'])).await.first().copied()
-}
-
-/// The other members of this node's ring; none if quorumd does not respond.
-pub(super) async fn peers(node: &NodeAccess) -> Vec<String> {
-    known_peers(node).await.unwrap_or_default()
 }
 
 /// Like [`peers`], but fails if a member of a cluster cannot name them.

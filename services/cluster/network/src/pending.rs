@@ -19,7 +19,6 @@ use quorate_pki::ca::NodeKey;
 use quorate_state::Format;
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::Code;
 
 use super::below;
 
@@ -79,8 +78,7 @@ impl Configs {
             return discard(root);
         }
         let base = Base { active: digest(self.active.text()), pending: digest(self.pending.text()) };
-        let base = serde_json::to_vec(&Format::V1.marked(&base))
-            .map_err(|error| Error::internal(error.to_string()))?;
+        let base = serde_json::to_vec(&Format::V1.marked(&base)).map_err(Error::internal)?;
         files::replace(&base_path(root), &base, files::PRIVATE)?;
         files::replace(&below(root, PENDING_PATH), self.pending.text().as_bytes(), files::PRIVATE)
     }
@@ -112,9 +110,8 @@ fn base_path(root: &Root) -> PathBuf {
 }
 
 fn read(root: &Root, path: &str) -> Result<Option<String>> {
-    read_text(&below(root, path)).map_err(|error| {
-        Error::new(Code::FailedPrecondition, Reason::NetworkReadOnly, format!("cannot read {path}: {error}"))
-    })
+    read_text(&below(root, path))
+        .map_err(|error| Error::precondition(Reason::NetworkReadOnly, format!("cannot read {path}: {error}")))
 }
 
 /// `None` unless the path is a regular file.

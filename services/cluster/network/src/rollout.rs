@@ -102,7 +102,7 @@ fn accepted(request: &api::ApplyClusterNetworkRequest, plans: &[api::NodeNetwork
         risks::HOW_TO_ACCEPT,
         clusterd_base::checks::NOTHING_CHANGED
     );
-    Err(Error::new(Code::FailedPrecondition, Reason::NetworkInterruptsGuests, message))
+    Err(Error::precondition(Reason::NetworkInterruptsGuests, message))
 }
 
 /// The nodes to change. This one is last, so that a mistake does not cut the caller off.
@@ -247,9 +247,7 @@ impl Rollout {
     ) -> Result<()> {
         if self.trial.is_none() {
             context.check_resumable()?;
-            if context.is_cancelled() {
-                return Err(Error::cancelled());
-            }
+            context.check_not_cancelled()?;
             self.trial = Some(apply(node, name, request, false, context.user()).await?.procedure_id);
             context.save(&*self).await?;
         }

@@ -28,9 +28,8 @@ const ERRORS_MAX: usize = 8;
 
 impl Network {
     async fn load(&self) -> Result<(Configs, Snapshot)> {
-        let kernel = Snapshot::take()
-            .await
-            .map_err(|cause| Error::new(Code::FailedPrecondition, Reason::NetworkNotReady, cause))?;
+        let kernel =
+            Snapshot::take().await.map_err(|cause| Error::precondition(Reason::NetworkNotReady, cause))?;
         Ok((Configs::load(&self.node.root)?, kernel))
     }
 
@@ -242,7 +241,7 @@ impl NetworkService for Network {
                 "no such network trial waits for confirmation on node '{}'; it may have been rolled back",
                 self.node.name
             );
-            return Err(Error::new(Code::FailedPrecondition, Reason::NetworkTrialUnknown, message).into());
+            return Err(Error::precondition(Reason::NetworkTrialUnknown, message).into());
         }
         progress.confirmed.cancel();
         self.runner.wait::<api::NetworkApplyResult>(&progress.id).await?;

@@ -81,7 +81,9 @@ fn of_device(timeout: devices::Timeout) -> Option<Hazard> {
     let devices::Timeout { client, setting, place, seconds } = timeout;
     let needed = BACKOFF * SHORT_OUTAGE.as_secs();
     match seconds {
-        Err(cause) => Some(unknown(format!("that may use {client}, whose {setting} is unknown: {cause}"))),
+        Err(cause) => {
+            Some(without_remedy(format!("that may use {client}, whose {setting} is unknown: {cause}")))
+        }
         Ok(seconds) if seconds < needed => Some(fragile(
             format!("that may use {client}, whose {setting} is only {seconds} s"),
             format!("raise it to {needed} s in {place}"),
@@ -91,7 +93,7 @@ fn of_device(timeout: devices::Timeout) -> Option<Hazard> {
 }
 
 /// The hazard of something that cannot be checked, which counts as fragile.
-fn unknown(subject: String) -> Hazard {
+fn without_remedy(subject: String) -> Hazard {
     Hazard::Fragile { subject, remedy: None }
 }
 
@@ -166,7 +168,9 @@ pub(super) async fn risks(
             let monitor = pid.ok_or_else(|| io::Error::other("guestd does not respond"));
             match monitor.and_then(|pid| table.of_container(&Path::new("/proc").join(pid.to_string()))) {
                 Ok(mounts) => add_own_mounts(&mut risks, vmid, &mounts),
-                Err(error) => risks.add(unknown(format!("whose own mounts are unknown: {error}")), [vmid]),
+                Err(error) => {
+                    risks.add(without_remedy(format!("whose own mounts are unknown: {error}")), [vmid])
+                }
             }
         }
         risks.servers = servers(&root, &table, &enabled);
@@ -227,7 +231,7 @@ fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target], 
                 let [path, point] = [&target.path, &mount.point].map(|it| it.display());
                 let subject =
                     format!("that write to {path}, which cannot be examined and may link to {point}");
-                risks.add(unknown(subject), target.vmid);
+                risks.add(without_remedy(subject), target.vmid);
             }
         }
         for mount in table.other_remote_at(&target.path) {
@@ -238,10 +242,7 @@ fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target], 
             if mount.is_soft() {
                 risks.soft.entry(mount.point.clone()).or_insert_with(|| describe(&target.name, mount));
             } else if mount.is_cifs() {
-                risks.add(
-                    Hazard::Fragile { subject: "with disks on CIFS".to_owned(), remedy: None },
-                    target.vmid,
-                );
+                risks.add(without_remedy("with disks on CIFS".to_owned()), target.vmid);
             } else if let Some(hazard) = short_lease(mount) {
                 risks.add(hazard, target.vmid);
             }

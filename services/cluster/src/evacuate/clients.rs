@@ -6,17 +6,20 @@ use quorate_client::ConfigStore;
 use quorate_daemon::{
     Root,
     caller::{self, ACCESS_HEADER, CALLER_HEADER, PUBLIC},
-    client::{DaemonChannel, daemon_channel, deadline},
+    client::{DaemonChannel, deadline},
 };
 use quorate_proto::{
     ha::v1::{mover_service_client::MoverServiceClient, placement_service_client::PlacementServiceClient},
     migration::v1::migration_service_client::MigrationServiceClient,
-    quorum::v1::{GetStatusRequest, QuorumNode, quorum_service_client::QuorumServiceClient},
+    quorum::v1::{GetStatusRequest, QuorumNode},
 };
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Status, metadata::MetadataValue};
 
-use crate::error::{Error, Result};
+use crate::{
+    daemons::Daemons,
+    error::{Error, Result},
+};
 
 /// Deadline of unary calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,40 +64,34 @@ impl Principal {
 #[derive(Debug, Clone)]
 pub(super) struct Clients {
     pub(super) store: ConfigStore,
-    root: Root,
-    quorumd: DaemonChannel,
-    migrationd: DaemonChannel,
-    had: DaemonChannel,
+    daemons: Daemons,
 }
 
 impl Clients {
     pub(super) fn new(root: &Root, store: ConfigStore) -> Self {
-        let [quorumd, migrationd, had] =
-            ["quorumd", "migrationd", "had"].map(|name| daemon_channel(root, name));
-        Self { store, root: root.clone(), quorumd, migrationd, had }
+        Self { store, daemons: Daemons::new(root) }
     }
 
     pub(super) fn migrations(&self) -> MigrationServiceClient<DaemonChannel> {
-        MigrationServiceClient::new(self.migrationd.clone())
+        MigrationServiceClient::new(self.daemons.channel("migrationd"))
     }
 
     pub(super) fn mover(&self) -> MoverServiceClient<DaemonChannel> {
-        MoverServiceClient::new(self.had.clone())
+        MoverServiceClient::new(self.daemons.channel("had"))
     }
 
     pub(super) fn planner(&self) -> PlacementServiceClient<DaemonChannel> {
-        PlacementServiceClient::new(self.had.clone())
+        PlacementServiceClient::new(self.daemons.channel("had"))
     }
 
     /// Replaces a connection error with one that names the daemon.
     pub(super) fn explain(&self, daemon: &str, status: Status) -> Error {
-        quorate_client::unavailable::explained(&self.root, daemon, status).into()
+        quorate_client::unavailable::explained(self.daemons.root(), daemon, status).into()
     }
 
     /// The nodes of the cluster.
     pub(super) async fn nodes(&self) -> Result<Vec<QuorumNode>> {
-        let mut quorum = QuorumServiceClient::new(self.quorumd.clone());
-        let response = quorum.get_status(deadline(GetStatusRequest {}, CALL_TIMEOUT)).await;
+        let response = self.daemons.quorum().get_status(deadline(GetStatusRequest {}, CALL_TIMEOUT)).await;
         let status = response.map_err(|status| self.explain("quorumd", status))?.into_inner().status;
         Ok(status.unwrap_or_default().nodes)
     }

@@ -18,7 +18,7 @@ use quorate_proto::{
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{
     clients::{Clients, Principal},
@@ -134,14 +134,8 @@ impl Evacuation {
         };
         let (node, count) = (&options.node, blockers.len());
         let message = format!("{count} guest(s) of node '{node}' {problem}; no guest was migrated");
-        let lines = blockers.iter().map(|(vmid, reason)| format!("{vmid}: {reason}")).collect();
-        Err(Error::with_lines(
-            Code::FailedPrecondition,
-            Reason::GuestsLeft,
-            message,
-            lines,
-            Some(next.to_owned()),
-        ))
+        let lines = blockers.iter().map(|(vmid, reason)| format!("{vmid}: {reason}"));
+        Err(Error::precondition(Reason::GuestsLeft, message).with_lines(lines).with_remedy(next))
     }
 
     /// Whether no further migration may start.
@@ -274,8 +268,8 @@ impl Evacuation {
         }
         let message = format!("{} guest(s) could not be migrated off node '{node}'", result.remaining);
         let lines = self.remaining.iter().map(|(vmid, reasons)| format!("{vmid}: {}", reasons.join("; ")));
-        let next = Some("fix the causes, then repeat the evacuation".to_owned());
-        Err(Error::with_lines(Code::FailedPrecondition, Reason::GuestsLeft, message, lines.collect(), next))
+        let next = "fix the causes, then repeat the evacuation";
+        Err(Error::precondition(Reason::GuestsLeft, message).with_lines(lines).with_remedy(next))
     }
 }
 

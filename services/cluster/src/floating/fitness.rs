@@ -8,7 +8,7 @@ use std::{
 };
 
 use floating_core::Fitness;
-use quorate_client::{Event, Watch};
+use quorate_client::Event;
 use quorate_formats::{
     floating_address::FloatingAddress,
     ha::maintenance::{self, Maintenance},
@@ -20,9 +20,7 @@ use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
 };
-use tonic_health::pb::{
-    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
-};
+use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::{
     Floating, Setting, certificate,
@@ -71,11 +69,7 @@ pub(super) async fn assess(
         reported.send_if_modified(|it| it.in_maintenance.replace(is_enabled) != Some(is_enabled));
     });
     // The stream reports an orderly stop at once, and fails within 3 s if the gateway hangs.
-    let client = HealthClient::new(node.daemons.channel("gatewayd"));
-    let mut gateway = Watch::new(move || {
-        let mut client = client.clone();
-        async move { client.watch(HealthCheckRequest { service: SERVICE_NAME.to_owned() }).await }
-    });
+    let mut gateway = node.daemons.watch_health("gatewayd", SERVICE_NAME);
     let gateway = async {
         loop {
             let is_up =

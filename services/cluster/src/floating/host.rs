@@ -1,6 +1,6 @@
 //! Chooses the interface for each floating address, and adds and removes the address there.
 
-use std::{fs, io, net::IpAddr, time::Duration};
+use std::{fs, io, net::IpAddr};
 
 use nix::{
     ifaddrs::getifaddrs,
@@ -33,7 +33,8 @@ impl Placement {
         self.link.ifindex() as u32
     }
 
-    fn address(&self) -> PassiveAddress<'static> {
+    /// The address as the kernel holds it. Adding it again resets its lifetime, and removing it twice is harmless.
+    pub(super) fn address(&self) -> PassiveAddress<'static> {
         PassiveAddress { ip: self.ip, link: self.index(), label: FLOATING_LABEL }
     }
 }
@@ -121,26 +122,11 @@ fn has_capabilities() -> bool {
     Status::from_file("/proc/self/status").is_ok_and(|status| status.capeff & CAPABILITIES == CAPABILITIES)
 }
 
-/// Adds the address, or resets its lifetime.
-pub(super) fn add(placement: &Placement, lifetime: Duration) -> io::Result<()> {
-    placement.address().add(lifetime)
-}
-
-/// Removes the address, if it is still there.
-pub(super) fn remove(placement: &Placement) -> io::Result<()> {
-    placement.address().remove()
-}
-
 /// Whether an interface of this host has this MAC address.
 pub(super) fn is_own_mac(mac: &[u8]) -> io::Result<bool> {
     let failed = |errno| io::Error::other(format!("cannot list the network interfaces: {errno}"));
     let mut own = getifaddrs().map_err(failed)?.filter_map(|it| it.address?.as_link_addr()?.addr());
     Ok(own.any(|own| own == mac))
-}
-
-/// Resets the TCP connections to the address. Once it is gone, their clients would hear nothing until they time out.
-pub(super) fn reset_connections(placement: &Placement) -> io::Result<()> {
-    quorate_netlink::reset_connections(placement.ip)
 }
 
 #[cfg(test)]

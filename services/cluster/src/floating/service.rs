@@ -39,7 +39,7 @@ fn validate(address: Option<api::FloatingAddress>) -> Result<FloatingAddress> {
 
 fn in_use(why: &str) -> Error {
     let message = format!("{SET}: {why}; choose an unused address; {NOTHING_CHANGED}");
-    Error::new(Code::FailedPrecondition, Reason::FloatingAddressInUse, message)
+    Error::precondition(Reason::FloatingAddressInUse, message)
 }
 
 /// The version of the file, 0 if there is none. A damaged file may be replaced, but not one from a newer release.
@@ -47,7 +47,7 @@ async fn replaceable_version(node: &LocalNode, what: &str) -> Result<u64> {
     let Some(file) = node.store.get(PATH).await.context(what)? else { return Ok(0) };
     match FloatingAddress::parse(&file.content) {
         Err(format::Error::Newer(newer)) => {
-            Err(Error::new(Code::FailedPrecondition, Reason::StateFormatNewer, format!("{what}: {newer}")))
+            Err(Error::precondition(Reason::StateFormatNewer, format!("{what}: {newer}")))
         }
         _ => Ok(file.version),
     }
@@ -59,7 +59,7 @@ async fn check(floating: &Floating, setting: FloatingAddress) -> Result<String> 
     // The holder answers for these.
     let current = floating.setting.borrow().as_ref().map(FloatingAddress::ips).unwrap_or_default();
     let check = move || {
-        let own = interfaces::configured().map_err(|error| Error::internal(error.to_string()))?;
+        let own = interfaces::configured().map_err(Error::internal)?;
         if let Some(it) = own.iter().find(|it| setting.ips().contains(&it.address)) {
             let why = format!("{} is the address of node '{}' on {}", it.address, node.name, it.interface);
             return Err(in_use(&why).with("node", &node.name));
@@ -77,7 +77,7 @@ async fn check(floating: &Floating, setting: FloatingAddress) -> Result<String> 
         }
         Ok(String::new())
     };
-    tokio::task::spawn_blocking(check).await.map_err(|error| Error::internal(error.to_string()))?
+    clusterd_base::blocking(check).await?
 }
 
 async fn check_at(floating: &Floating, name: &str, setting: &FloatingAddress) -> Result<String> {
@@ -127,7 +127,7 @@ async fn set(floating: &Floating, caller: &Caller, setting: &FloatingAddress) ->
             "{SET}: no node can hold {setting} ({}); choose an address in the nodes' subnet, or name an interface; {NOTHING_CHANGED}",
             causes.join(", ")
         );
-        return Err(Error::new(Code::FailedPrecondition, Reason::FloatingAddressNoInterface, message));
+        return Err(Error::precondition(Reason::FloatingAddressNoInterface, message));
     }
     let mut warnings: Vec<String> = hindered
         .map(|(name, obstacle, _)| format!("node '{name}' cannot hold the address now: {obstacle}"))

@@ -36,7 +36,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{
     Floating, Setting,
     fitness::{self, Assessment},
-    host::{self, Placement},
+    host::Placement,
     neighbours,
 };
 use crate::LocalNode;
@@ -258,7 +258,7 @@ impl Session<'_> {
             self.installed.clone_from(&placements);
         }
         let add = move || {
-            placements.iter().filter(|_| since_boot() <= latest).try_for_each(|it| host::add(it, lifetime))
+            placements.iter().filter(|_| since_boot() <= latest).try_for_each(|it| it.address().add(lifetime))
         };
         if let Err(error) = spawn_blocking(add).await? {
             tracing::error!(%error, "cannot add the floating address");
@@ -273,10 +273,11 @@ impl Session<'_> {
         let is_leaving = self.assessments.borrow().fitness != Fitness::Fit
             || self.veto.as_ref().is_some_and(|(_, until)| since_boot() < *until);
         let remove = move |placement: &Placement| {
-            if is_leaving && let Err(error) = host::reset_connections(placement) {
+            // Once the address is gone, the clients of its TCP connections would hear nothing until they time out.
+            if is_leaving && let Err(error) = quorate_netlink::reset_connections(placement.ip) {
                 tracing::debug!(%error, "cannot reset the connections to the floating address");
             }
-            host::remove(placement)
+            placement.address().remove()
         };
         spawn_blocking(move || installed.iter().try_for_each(remove)).await?
     }

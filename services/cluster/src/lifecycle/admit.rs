@@ -158,7 +158,7 @@ async fn sign(
         let message = format!(
             "{what}: {CA_CERTIFICATE} or {CA_KEY} is missing from the config store; 'pvecm doctor' on a member shows the remedy"
         );
-        return Err(Error::new(Code::FailedPrecondition, Reason::CaMissing, message));
+        return Err(Error::precondition(Reason::CaMissing, message));
     };
     let ca = ClusterCa::from_pem(&certificate.text(), &key.text()).context(what)?;
     let mut addresses = super::address::ips(&candidate.addresses);
@@ -196,10 +196,7 @@ async fn add_non_voter(
             .zip(candidate.addresses.iter().map(ToString::to_string))
             .collect();
         let new = NewNode { name: candidate.name.clone(), id, votes: 0, addresses };
-        current
-            .tree
-            .add_node(&new)
-            .map_err(|error| Error::without_reason(Code::InvalidArgument, error.to_string()))?;
+        current.tree.add_node(&new).map_err(Error::invalid_argument)?;
         Ok(Change::Write(id))
     })
     .await?;

@@ -24,7 +24,6 @@ use quorate_proto::{
     gateway::v1::{self as proto, CreateClusterRequest, CreateClusterResponse},
 };
 use quorate_types::{ClusterName, NodeId, Reason};
-use tonic::Code;
 
 use super::{
     address, disk_space,
@@ -175,7 +174,7 @@ async fn check(node: &LocalNode, what: &str, request: CreateClusterRequest) -> R
     }
     checks.finish(what)?;
     let cluster = NewCluster {
-        name: name.map_err(|why| Error::without_reason(Code::InvalidArgument, why.to_string()))?,
+        name: name.map_err(Error::invalid_argument)?,
         node: node.name.clone(),
         node_id: NodeId::new(request.node_id.max(1)).expect("at least 1"),
         votes,
@@ -329,8 +328,7 @@ async fn bootstrap(node: &LocalNode, what: &str, plan: &Plan, undo_log: &mut Vec
 
 /// Generates the ring key unless one exists, for example from `corosync-keygen`.
 fn make_authkey(node: &LocalNode) -> Result<()> {
-    let there = files::read(&node.root.authkey())?;
-    if there.is_some() {
+    if files::read(&node.root.authkey())?.is_some() {
         return Ok(());
     }
     node.write_authkey(&rekey::random())

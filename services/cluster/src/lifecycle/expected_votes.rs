@@ -101,7 +101,7 @@ async fn require_no_rival(node: &LocalNode, what: &str, status: &QuorumStatus) -
         "{what}: node '{name}' answers at {address} and may have quorum, so guests could run twice; {NOTHING_CHANGED}; \
          work on that node and repair the ring's network, or power off all missing nodes"
     );
-    Err(Error::new(Code::FailedPrecondition, Reason::NodeAnswers, message).with_all([("node", name)]))
+    Err(Error::precondition(Reason::NodeAnswers, message).with_all([("node", name)]))
 }
 
 /// Writes the audit entry if the override that began at `began` still applies when the node gains quorum.

@@ -3,6 +3,8 @@
 //! The ring starts from the local file before any other node can be asked, so this cannot be prevented. configd marks the file in
 //! its history when it writes it to the config store.
 
+use std::sync::Arc;
+
 use corosync_conf::{ClusterConf, Node};
 use futures_util::future::join_all;
 use quorate_client::{ConfigStore, Event};
@@ -79,12 +81,12 @@ async fn is_writable(node: &LocalNode, member: &Node) -> bool {
 }
 
 /// Records each such override in the audit file and the cluster log, until the shutdown.
-pub async fn log_until_shutdown(node: &LocalNode) {
+pub async fn log_until_shutdown(node: Arc<LocalNode>) {
     let mut watch = node.store.watch([COROSYNC_CONF]);
     let follow = async {
         loop {
             if !matches!(watch.next().await, Event::Disconnected(_)) {
-                record(node).await;
+                record(&node).await;
             }
         }
     };

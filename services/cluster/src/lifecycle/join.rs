@@ -81,7 +81,7 @@ async fn join_with_token(
     request: JoinClusterRequest,
     progress: &Progress,
 ) -> Result<JoinClusterResponse> {
-    let (validate_only, force, votes) = (request.validate_only, request.force, request.votes);
+    let (validate_only, votes) = (request.validate_only, request.votes);
     let (mut plan, mut checks) = plan::make(node, request).await?;
     let what = format!("cannot join cluster '{}'", plan.token.cluster);
     let (member, channel, checked) = match connect(node, &plan, &what, progress).await {
@@ -104,7 +104,7 @@ async fn join_with_token(
             CheckNodeResponse::default()
         }
     };
-    probe::check(node, &mut plan, &found, force, &mut checks).await;
+    probe::check(node, &mut plan, &found, &mut checks).await;
     let outside = match interfaces::configured() {
         Ok(own) => network::warnings(&address::ips(&plan.addresses), &found.nodes, &own),
         Err(error) => {

@@ -227,7 +227,7 @@ async fn reinstall_published(node: &LocalNode, is_strict: bool) -> Result<bool> 
 }
 
 fn failed(message: impl Into<String>) -> Error {
-    Error::new(Code::FailedPrecondition, Reason::CertificateFailed, message)
+    Error::precondition(Reason::CertificateFailed, message)
 }
 
 /// Publishes this node's certificate and gateway address in the config store.

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeSet,
     path::Path,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -26,7 +27,7 @@ struct Active {
 }
 
 /// Watches quorumd until the shutdown.
-pub async fn log_until_shutdown(node: &LocalNode) {
+pub async fn log_until_shutdown(node: Arc<LocalNode>) {
     let mut watch = Watch::quorum(node.daemons.channel("quorumd"));
     let path = node.state_dir().join(FILE);
     let follow = async {
@@ -49,19 +50,16 @@ pub async fn log_until_shutdown(node: &LocalNode) {
                         }
                         node.log("root", &message).await;
                     }
-                    if before != active
-                        && let Err(error) = write(&path, active)
-                    {
-                        tracing::warn!(
-                            reason = error.message(),
-                            "cannot record the override of the expected votes"
-                        );
-                    }
                     if before != active {
                         participants.clear();
+                        if let Err(error) = write(&path, active) {
+                            tracing::warn!(
+                                reason = error.message(),
+                                "cannot record the override of the expected votes"
+                            );
+                        }
                     }
-                    let members = status.nodes.iter().filter(|it| it.state() == State::Member);
-                    participants.extend(members.map(|it| it.node_id));
+                    participants.extend(super::online(&status));
                     has_restarted = false;
                 }
             }

@@ -3,7 +3,7 @@
 //! The node that sets an override records a default expiry locally, since the config store may be down. The other members
 //! learn it from the audit file, so that they remove it also if that node is gone.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_daemon::client::deadline;
 use quorate_formats::ha::resources::{self, RequestedState, Resources};
@@ -57,10 +57,10 @@ pub(super) fn record(node: &LocalNode, status: &QuorumStatus, is_default: bool) 
 }
 
 /// Removes the default expiry as soon as there is an HA guest, until shutdown.
-pub async fn lift_until_shutdown(node: &LocalNode) {
+pub async fn lift_until_shutdown(node: Arc<LocalNode>) {
     let mut changes = node.store.watch([resources::PATH]);
     while node.shutdown.run_until_cancelled(tokio::time::timeout(INTERVAL, changes.next())).await.is_some() {
-        if let Some(Err(error)) = node.shutdown.run_until_cancelled(lift(node)).await {
+        if let Some(Err(error)) = node.shutdown.run_until_cancelled(lift(&node)).await {
             tracing::warn!(reason = error.message(), "cannot check the expiry of the override; will retry");
         }
     }

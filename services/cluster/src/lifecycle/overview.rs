@@ -8,7 +8,6 @@ use quorate_pki::{
 };
 use quorate_proto::gateway::v1::{ClusterNode, GetClusterResponse, GetNodeResponse};
 use quorate_types::Reason;
-use tonic::Code;
 
 use super::host_load;
 use crate::{
@@ -28,7 +27,7 @@ pub async fn cluster(node: &LocalNode) -> Result<GetClusterResponse> {
     }
     let Some(conf) = conf else {
         return match unavailable::broken_conf(&node.root) {
-            Some(why) => Err(Error::new(Code::FailedPrecondition, Reason::ConfigurationInvalid, why)),
+            Some(why) => Err(Error::precondition(Reason::ConfigurationInvalid, why)),
             None => Ok(GetClusterResponse::default()),
         };
     };

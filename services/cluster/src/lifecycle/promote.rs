@@ -31,8 +31,7 @@ pub async fn promote(node: &LocalNode, caller: &NodeName, request: &ConfirmNodeR
         if known.votes > 0 || request.votes == 0 {
             return Ok(Change::Unchanged(()));
         }
-        let set = current.tree.set_votes(caller.as_str(), request.votes);
-        set.map_err(|error| Error::without_reason(Code::InvalidArgument, error.to_string()))?;
+        current.tree.set_votes(caller.as_str(), request.votes).map_err(Error::invalid_argument)?;
         Ok(Change::Write(()))
     })
     .await?;
@@ -58,11 +57,11 @@ pub(super) fn own_name(caller: &NodeName, named: &str, method: &str) -> Result<(
 
 fn not_listed(what: &str, name: &NodeName) -> Error {
     let message = format!("{what}: it is not in corosync.conf; join again with a new token");
-    Error::new(Code::FailedPrecondition, Reason::NodeNotListed, message).with("node", name)
+    Error::precondition(Reason::NodeNotListed, message).with("node", name)
 }
 
 fn not_in_ring(what: &str, name: &NodeName, id: u32) -> Error {
     let message = format!("{what}: it is not in this member's ring yet; nothing was changed");
     let metadata = [("node", name.to_string()), ("node_id", id.to_string())];
-    Error::new(Code::FailedPrecondition, Reason::NodeNotInRing, message).with_all(metadata)
+    Error::precondition(Reason::NodeNotInRing, message).with_all(metadata)
 }

@@ -86,7 +86,8 @@ async fn links(daemons: &Daemons) -> Option<Vec<membership::Link>> {
     Some(response.ok()?.into_inner().links)
 }
 
-async fn report(progress: Option<&Progress>, step: &str) {
+/// Reports a step, if a client follows the operation.
+pub(super) async fn report(progress: Option<&Progress>, step: &str) {
     if let Some(progress) = progress {
         progress.step(step).await;
     }

@@ -221,8 +221,7 @@ impl Plan {
         let room = Transaction::MAX_OPERATIONS.saturating_sub(transaction.len() + 1);
         let mut moves = self.references.moves.clone();
         transaction.append(moves.take(room));
-        let removed = self.present.tree.remove_node(self.target.name.as_str());
-        removed.map_err(|error| Error::without_reason(Code::InvalidArgument, error.to_string()))?;
+        self.present.tree.remove_node(self.target.name.as_str()).map_err(Error::invalid_argument)?;
         let written = corosync::commit(node, what, &mut self.present, transaction).await?;
         self.references.moves = moves;
         Ok(written.map(|written| written.config_version))
@@ -318,16 +317,10 @@ impl Plan {
 
 /// Rotates the key now that the node has left the ring. Returns whether it did.
 async fn rotate_key(node: &LocalNode) -> bool {
-    match rekey::catch_up(node).await {
-        Ok(done) => done,
-        Err(error) => {
-            tracing::warn!(
-                reason = error.message(),
-                "the key rotation is deferred until all members are online"
-            );
-            false
-        }
-    }
+    rekey::catch_up(node).await.unwrap_or_else(|error| {
+        tracing::warn!(reason = error.message(), "the key rotation is deferred until all members are online");
+        false
+    })
 }
 
 fn find<'a>(conf: &'a ClusterConf, named: &str, what: &str) -> Result<&'a Node> {

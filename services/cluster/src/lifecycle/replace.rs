@@ -10,7 +10,6 @@ use quorate_daemon::scoped::{self, ScopedIp};
 use quorate_formats::ssh_keys::{self, KEY_FILES};
 use quorate_pki::{fingerprint::Fingerprint, paths};
 use quorate_types::{NodeId, Reason};
-use tonic::Code;
 
 use super::{
     candidate::{self, Candidate, ClusterView},
@@ -83,7 +82,7 @@ pub(super) async fn leave_if_replaced(node: &LocalNode) -> Result<()> {
     let message = "this node was replaced by a new installation; power it off, or run 'pvecm separate'";
     tracing::error!("{message}");
     node.leave_ring().await;
-    Err(Error::new(Code::FailedPrecondition, Reason::NodeRemoved, message))
+    Err(Error::precondition(Reason::NodeRemoved, message))
 }
 
 /// Checks that the old installation is not merely cut off from the ring: it could still run the node's guests.
@@ -193,8 +192,10 @@ async fn add_record(
 fn set_addresses(current: &mut CurrentConf, known: &Node, candidate: &Candidate) -> Result<()> {
     for ((&link, old), new) in known.addresses.iter().zip(&candidate.addresses) {
         if old.parse::<ScopedIp>().ok() != Some(*new) {
-            let set = current.tree.set_address(known.name.as_str(), link, &new.to_string());
-            set.map_err(|error| Error::without_reason(Code::InvalidArgument, error.to_string()))?;
+            current
+                .tree
+                .set_address(known.name.as_str(), link, &new.to_string())
+                .map_err(Error::invalid_argument)?;
         }
     }
     Ok(())

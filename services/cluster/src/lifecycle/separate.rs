@@ -21,7 +21,6 @@ use quorate_proto::{
     quorum::v1::{QuorumStatus, quorum_node::State},
 };
 use quorate_types::Reason;
-use tonic::Code;
 
 use self::{cleanup::Cleanup, journal::SeparationJournal};
 use super::join::journal::JoinJournal;
@@ -64,7 +63,7 @@ async fn plan_separation(
     let file = file.context(format!("{what}: cannot read the config store"))?;
     let Some(text) = node.local_conf().or_else(|| file.map(|file| file.text())) else {
         let message = format!("{what}: it is not in a cluster; nothing was changed");
-        return Err(Error::new(Code::FailedPrecondition, Reason::NotInCluster, message));
+        return Err(Error::precondition(Reason::NotInCluster, message));
     };
     // An invalid corosync.conf does not prevent the separation.
     let conf = ClusterConf::parse(&text).ok();

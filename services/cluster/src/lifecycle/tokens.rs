@@ -48,7 +48,7 @@ pub async fn load(store: &ConfigStore, id: TokenId) -> Result<PresentedToken> {
 
 fn already_used(id: TokenId) -> Error {
     let message = format!("join token {id} has already been used; issue a new one on a member");
-    Error::new(Code::FailedPrecondition, Reason::TokenUsed, message).with("token_id", id)
+    Error::precondition(Reason::TokenUsed, message).with("token_id", id)
 }
 
 /// Issues a single-use token, and deletes expired ones.

@@ -4,7 +4,6 @@ use quorate_client::ConfigStore;
 use quorate_pki::paths;
 use quorate_proto::gateway::v1::WithdrawNodeRequest;
 use quorate_types::{NodeName, Reason};
-use tonic::Code;
 
 use super::promote::own_name;
 use crate::{
@@ -37,12 +36,9 @@ pub(super) async fn unlist(node: &LocalNode, what: &str, name: &NodeName) -> Res
                 "{what}: it was confirmed with {} vote(s); remove it with 'pvecm delnode {name}'",
                 known.votes
             );
-            return Err(
-                Error::new(Code::FailedPrecondition, Reason::NodeConfirmed, message).with("node", name)
-            );
+            return Err(Error::precondition(Reason::NodeConfirmed, message).with("node", name));
         }
-        let removed = current.tree.remove_node(name.as_str());
-        removed.map_err(|error| Error::without_reason(Code::InvalidArgument, error.to_string()))?;
+        current.tree.remove_node(name.as_str()).map_err(Error::invalid_argument)?;
         Ok(Change::Write(()))
     })
     .await

@@ -47,7 +47,7 @@ pub(super) struct Env {
 /// The journaled state of a link change.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct LinkChange {
-    description: String,
+    pub(super) description: String,
     /// The original plan as text, and the `config_version` that it started from.
     steps: Vec<String>,
     initial_version: u64,
@@ -110,31 +110,28 @@ impl StepError {
     /// `outcome` describes the state in which the failure leaves `corosync.conf`.
     fn into_error(self, outcome: &str) -> Error {
         match self {
-            Self::LinkNotUp { link, disconnected } => Error::with_lines(
-                Code::FailedPrecondition,
-                Reason::LinkNotUp,
-                format!("link {link} does not connect all nodes; {outcome}"),
-                vec![format!("not connected: {}", disconnected.join(", "))],
-                Some(
-                    "check cables, switch, netmask and firewall (UDP port 5405 plus the link number); pvecm netcheck \
-                     tests the network"
-                        .to_owned(),
-                ),
-            ),
-            Self::NodesAbsent(nodes) => Error::with_lines(
-                Code::Aborted,
-                Reason::NodeUnreachable,
-                format!("{} stopped responding during the link change; {outcome}", nodes.join(", ")),
-                Vec::new(),
-                Some("repeat the command when all nodes are online".to_owned()),
-            ),
-            Self::ConfReplaced { written, found } => Error::with_lines(
-                Code::Aborted,
-                Reason::ConfReplaced,
-                format!("corosync.conf with config_version {written} was replaced by config_version {found}"),
-                Vec::new(),
-                Some("'pvecm log' shows who replaced it and why; 'pvecm link list' shows the current links".to_owned()),
-            ),
+            Self::LinkNotUp { link, disconnected } => {
+                let remedy = "check cables, switch, netmask and firewall (UDP port 5405 plus the link number); pvecm netcheck \
+                              tests the network";
+                let message = format!("link {link} does not connect all nodes; {outcome}");
+                Error::precondition(Reason::LinkNotUp, message)
+                    .with_lines([format!("not connected: {}", disconnected.join(", "))])
+                    .with_remedy(remedy)
+            }
+            Self::NodesAbsent(nodes) => {
+                let message =
+                    format!("{} stopped responding during the link change; {outcome}", nodes.join(", "));
+                Error::new(Code::Aborted, Reason::NodeUnreachable, message)
+                    .with_remedy("repeat the command when all nodes are online")
+            }
+            Self::ConfReplaced { written, found } => {
+                let message = format!(
+                    "corosync.conf with config_version {written} was replaced by config_version {found}"
+                );
+                let remedy =
+                    "'pvecm log' shows who replaced it and why; 'pvecm link list' shows the current links";
+                Error::new(Code::Aborted, Reason::ConfReplaced, message).with_remedy(remedy)
+            }
             Self::Cancelled => Error::cancelled(),
             Self::Call(error) => error,
         }
@@ -196,10 +193,6 @@ impl LinkChange {
             config_version,
             failure: None,
         }
-    }
-
-    pub(super) fn is_described_by(&self, description: &str) -> bool {
-        self.description == description
     }
 
     pub(super) fn plan(&self) -> ChangeLinkResponse {

@@ -65,16 +65,14 @@ impl Links {
     }
 
     async fn change(&self, request: ChangeLinkRequest, user: String) -> Result<ChangeLinkResponse> {
-        let change = ValidatedChange::parse(request.change)
-            .map_err(|problem| Error::invalid_parameters(vec![problem]))?;
+        let change = ValidatedChange::parse(request.change).map_err(Error::invalid_parameter)?;
         let timeout = request.step_timeout.map(Duration::try_from).transpose();
-        let timeout =
-            timeout.map_err(|error| Error::invalid_parameters(vec![format!("step_timeout: {error}")]))?;
+        let timeout = timeout.map_err(|error| Error::invalid_parameter(format!("step_timeout: {error}")))?;
         let timeout = timeout.map(|timeout| timeout.min(STEP_TIMEOUT_MAX));
         let description = change.to_string();
         if !request.dry_run {
             let mut running = self.runner.running::<LinkChange>().into_iter();
-            if let Some((id, change)) = running.find(|(_, change)| change.is_described_by(&description)) {
+            if let Some((id, change)) = running.find(|(_, change)| change.description == description) {
                 return Ok(ChangeLinkResponse { procedure_id: id, ..change.plan() });
             }
             self.runner.check_unlocked(CONF_LOCK)?;

@@ -7,13 +7,11 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use corosync_conf::{ClusterConf, Node, Totem};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use quorate_client::{ConfigStore, Event, Watch};
+use quorate_client::{ConfigStore, Event};
 use quorate_daemon::tick;
 use quorate_proto::config::v1::get_status_response::State;
 use tokio::{sync::watch, time::sleep};
-use tonic_health::pb::{
-    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
-};
+use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::conf;
 use crate::{LocalNode, corosync::COROSYNC_CONF, error::Result};
@@ -53,11 +51,7 @@ pub async fn run(node: Arc<LocalNode>) {
 
 /// Reports whether configd is serving, which it is only while its replica is in sync or standalone.
 async fn follow_health(node: &LocalNode, serving: &watch::Sender<bool>) -> Infallible {
-    let client = HealthClient::new(node.daemons.channel("configd"));
-    let mut health = Watch::new(move || {
-        let mut client = client.clone();
-        async move { client.watch(HealthCheckRequest::default()).await }
-    });
+    let mut health = node.daemons.watch_health("configd", "");
     loop {
         let event = health.next().await;
         serving.send_replace(matches!(event, Event::Message(it) if it.status() == ServingStatus::Serving));

@@ -79,11 +79,7 @@ pub(super) async fn install_locally(node: &LocalNode, text: &str, user: &str) ->
         require_newer(&current.conf, version, &what)?;
         let problem = conf_problem(node, text).await;
         if !problem.is_empty() {
-            return Err(Error::new(
-                Code::FailedPrecondition,
-                Reason::ConfNotUsable,
-                format!("{what}: {problem}"),
-            ));
+            return Err(Error::precondition(Reason::ConfNotUsable, format!("{what}: {problem}")));
         }
         // configd installs a rotated key only together with the version that it installs itself.
         let key = rekey::newer(&node.store, current.conf.totem.config_version, version).await;

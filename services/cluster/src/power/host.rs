@@ -6,7 +6,6 @@ use quorate_client::quorum;
 use quorate_daemon::NodeConfig;
 use quorate_proto::cluster::v1::{PowerAction, SetNodePowerRequest};
 use quorate_types::Reason;
-use tonic::Code;
 use update_core::Job;
 
 use super::Power;
@@ -31,8 +30,7 @@ impl Power {
             }
         };
         let error = |reason: Reason, cause: String| {
-            Error::new(Code::FailedPrecondition, reason, format!("cannot {verb} node '{name}': {cause}"))
-                .with("node", name)
+            Error::precondition(reason, format!("cannot {verb} node '{name}': {cause}")).with("node", name)
         };
         self.check_command(kind).map_err(|cause| error(Reason::PowerNotReady, cause))?;
         let loss = match self.node.daemons.quorum_status().await {

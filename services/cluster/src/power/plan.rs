@@ -8,7 +8,6 @@ use quorate_proto::{
     quorum::v1::quorum_node::State,
 };
 use quorate_types::{Reason, Vmid};
-use tonic::Code;
 
 use super::Power;
 use crate::error::{Error, Result};
@@ -57,19 +56,15 @@ impl Power {
                 Err(error) => obstacles.push(error.message().to_owned()),
             }
         }
-        let remedy = obstacles.is_empty().then(|| "to proceed regardless, use --force".to_owned());
+        let remedy = obstacles.is_empty().then_some("to proceed regardless, use --force");
         if !force {
             obstacles.append(&mut warnings);
         }
         if !obstacles.is_empty() {
             let message = "cannot shut the cluster down; nothing was changed";
-            return Err(Error::with_lines(
-                Code::FailedPrecondition,
-                Reason::PowerNotReady,
-                message,
-                obstacles,
-                remedy,
-            ));
+            return Err(Error::precondition(Reason::PowerNotReady, message)
+                .with_lines(obstacles)
+                .with_remedy(remedy));
         }
         let vmids = startup::plan(guests).iter().rev().map(|step| step.vmid.get()).collect();
         Ok(ShutDownClusterResponse { procedure_id: String::new(), nodes, vmids, warnings })

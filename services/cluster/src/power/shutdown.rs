@@ -14,7 +14,6 @@ use quorate_proto::{
 };
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::Code;
 
 use super::{Power, plan};
 use crate::{
@@ -107,9 +106,7 @@ impl ClusterShutdown {
         let mut requested = BTreeSet::new();
         loop {
             let inventories = self.hold(power, context).await?;
-            if context.is_cancelled() {
-                return Err(Error::cancelled());
-            }
+            context.check_not_cancelled()?;
             let running = inventories.values().flat_map(plan::running);
             let group = startup::first_down(
                 &running.filter(|(vmid, _)| !requested.contains(vmid)).collect::<Vec<_>>(),
@@ -196,13 +193,7 @@ impl ClusterShutdown {
         }
         let message = "the guests are shut down, but not every node has confirmed its power-off";
         let remedy = "power those nodes off by hand, or restart their guests with 'pvecm shutdown --cancel'";
-        Err(Error::with_lines(
-            Code::FailedPrecondition,
-            Reason::PowerFailed,
-            message,
-            failures,
-            Some(remedy.to_owned()),
-        ))
+        Err(Error::precondition(Reason::PowerFailed, message).with_lines(failures).with_remedy(remedy))
     }
 }
 

@@ -67,26 +67,25 @@ impl Qdevice {
         if offline.is_empty() {
             return Ok(());
         }
-        Err(invalid(format!("{}: not online; start all nodes first, or use --force", offline.join(", "))))
+        Err(Error::invalid_parameter(format!(
+            "{}: not online; start all nodes first, or use --force",
+            offline.join(", ")
+        )))
     }
 
     /// Validates the certificates and returns the PEM bundle for the config store.
     async fn bundle(&self, certificates: &Certificates, cluster: &str) -> Result<String> {
         let Certificates { ca, certificate } = certificates;
         if ca.len().max(certificate.len()) > CERTIFICATE_BYTES_MAX {
-            return Err(invalid(format!(
+            return Err(Error::invalid_parameter(format!(
                 "ca, certificate: each can have at most {CERTIFICATE_BYTES_MAX} bytes"
             )));
         }
         let key = self.read_key().await?.ok_or_else(|| {
-            invalid("certificate: this cluster has no signing request; create one with 'pvecm qdevice request FILE'")
+            Error::invalid_parameter("certificate: this cluster has no signing request; create one with 'pvecm qdevice request FILE'")
         })?;
         Ok(Credentials::new(ca, certificate, &key, cluster).map_err(Error::invalid_parameters)?.to_pem())
     }
-}
-
-fn invalid(problem: impl Into<String>) -> Error {
-    Error::invalid_parameters(vec![problem.into()])
 }
 
 fn plan(request: &SetUpQdeviceRequest) -> Result<edit::Plan> {
@@ -94,21 +93,26 @@ fn plan(request: &SetUpQdeviceRequest) -> Result<edit::Plan> {
         Ok(0) => edit::DEFAULT_PORT,
         Ok(port) => port,
         Err(_) => {
-            return Err(invalid(format!("port: {} is out of range; expected 1 to 65535", request.port)));
+            return Err(Error::invalid_parameter(format!(
+                "port: {} is out of range; expected 1 to 65535",
+                request.port
+            )));
         }
     };
     let algorithm = match request.algorithm.as_str() {
         "" => None,
         name @ ("ffsplit" | "lms") => Some(name.to_owned()),
-        _ => return Err(invalid("algorithm: expected ffsplit or lms")),
+        _ => return Err(Error::invalid_parameter("algorithm: expected ffsplit or lms")),
     };
     if request.host.is_empty() {
-        return Err(invalid("host: the name or address of the QNetd server is required"));
+        return Err(Error::invalid_parameter("host: the name or address of the QNetd server is required"));
     }
     match (&request.certificates, request.insecure) {
-        (Some(_), true) => return Err(invalid("certificates: not allowed together with insecure")),
+        (Some(_), true) => {
+            return Err(Error::invalid_parameter("certificates: not allowed together with insecure"));
+        }
         (None, false) if !request.dry_run => {
-            return Err(invalid("certificates: required unless insecure is set"));
+            return Err(Error::invalid_parameter("certificates: required unless insecure is set"));
         }
         _ => {}
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost_types::Any;
 use quorate_client::{ConfigStore, ErrorKind};
-use quorate_config_backup::{Node, Snapshot};
+use quorate_config_backup::Snapshot;
 use quorate_formats::{limits::Limits, paths::LIMITS_CFG};
 use quorate_proto::{
     cluster::v1::{RestoreChangeKind as ChangeKind, RestoreResult},
@@ -73,10 +73,8 @@ struct InterimLimits {
 impl Restore {
     /// The procedure for a plan that was made against `current`, and its input.
     pub(super) fn of(plan: &Plan, current: &Snapshot, standalone: bool) -> (Self, Bytes) {
-        let previous = current.get(LIMITS_CFG).and_then(|entry| match &entry.node {
-            Node::File(content) => Some(String::from_utf8_lossy(content).into_owned()),
-            Node::Directory => None,
-        });
+        let previous =
+            super::content(current, LIMITS_CFG).map(|text| String::from_utf8_lossy(text).into_owned());
         let raises_limits = plan.changes.first().is_some_and(|change| change.kind == ChangeKind::Interim);
         let restore = Self {
             total: plan.changes.len(),
@@ -146,9 +144,7 @@ impl Restore {
             context.step(format!("applied {} of {} changes", self.applied, self.total));
             if self.applied < self.total {
                 context.save(self).await?;
-                if context.is_cancelled() {
-                    return Err(Error::cancelled());
-                }
+                context.check_not_cancelled()?;
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! The limits of a config store, and its usage in the same terms.
 
-use quorate_config_backup::{Node, Snapshot};
+use quorate_config_backup::Snapshot;
 use quorate_formats::{limits::Limits, paths::LIMITS_CFG};
 
 /// Headroom that interim limits leave for their own file and for concurrent writers.
@@ -12,10 +12,7 @@ pub(super) const ZERO: Limits = Limits { file: 0, total: 0, entries: 0 };
 
 /// The limits that a snapshot's `limits.cfg` sets; the defaults if it is missing or invalid.
 pub(super) fn limits(snapshot: &Snapshot) -> Limits {
-    match snapshot.get(LIMITS_CFG).map(|entry| &entry.node) {
-        Some(Node::File(content)) => Limits::parse(content).unwrap_or_default(),
-        _ => Limits::default(),
-    }
+    super::content(snapshot, LIMITS_CFG).and_then(|content| Limits::parse(content).ok()).unwrap_or_default()
 }
 
 /// The lowest limits that a snapshot satisfies.

@@ -19,9 +19,8 @@ use quorate_formats::{
 use quorate_state::Format;
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::Code;
 
-use super::plan::Selection;
+use super::{content, plan::Selection};
 use crate::error::{Error, Result};
 
 /// The original values of the held settings. An empty value means that the key was absent.
@@ -54,7 +53,7 @@ impl Hold {
             let message = format!(
                 "cannot read {IMPORT_HOLD}: {error}; delete it, and enable the held settings by hand"
             );
-            Error::new(Code::FailedPrecondition, Reason::ImportHeld, message)
+            Error::precondition(Reason::ImportHeld, message)
         })
     }
 
@@ -273,13 +272,6 @@ impl Jobs {
     }
 }
 
-fn content<'a>(snapshot: &'a Snapshot, path: &str) -> Option<&'a [u8]> {
-    match &snapshot.get(path)?.node {
-        Node::File(content) => Some(content),
-        Node::Directory => None,
-    }
-}
-
 fn text(snapshot: &Snapshot, path: &str) -> String {
     String::from_utf8_lossy(content(snapshot, path).unwrap_or_default()).into_owned()
 }
@@ -299,7 +291,7 @@ fn not_held(path: &str, error: &dyn std::error::Error) -> String {
 
 fn invalid(path: &str, error: &dyn std::error::Error) -> Error {
     let message = format!("'{path}' is invalid ({error}); correct it first; nothing was activated");
-    Error::new(Code::FailedPrecondition, Reason::ImportHeld, message)
+    Error::precondition(Reason::ImportHeld, message)
 }
 
 #[cfg(test)]

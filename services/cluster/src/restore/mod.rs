@@ -25,5 +25,15 @@ mod plan;
 mod service;
 mod upload;
 
+use quorate_config_backup::{Node, Snapshot};
+
 pub(crate) use self::hold::Hold;
 pub use self::service::Service;
+
+/// The content of a file of a snapshot; `None` if the path is missing or a directory.
+fn content<'a>(snapshot: &'a Snapshot, path: &str) -> Option<&'a [u8]> {
+    match &snapshot.get(path)?.node {
+        Node::File(content) => Some(content),
+        Node::Directory => None,
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Plans that are kept; a further one evicts the oldest.
 const PLANS_MAX: usize = 4;
@@ -23,7 +23,7 @@ impl<T: Clone + Send + 'static> Pending<T> {
     /// Keeps a plan until it is taken, evicted or expired, and returns its ID.
     pub(super) fn insert(&self, plan: T, size: usize) -> String {
         let id = format!("{:016x}", rand::random::<u64>());
-        let mut plans = self.plans();
+        let mut plans = self.0.lock();
         while plans.len() == PLANS_MAX
             || (!plans.is_empty() && plans.iter().map(|(_, size, _)| size).sum::<usize>() + size > BYTES_MAX)
         {
@@ -39,13 +39,9 @@ impl<T: Clone + Send + 'static> Pending<T> {
     }
 
     pub(super) fn take(&self, id: &str) -> Option<T> {
-        let mut plans = self.plans();
+        let mut plans = self.0.lock();
         let index = plans.iter().position(|(known, ..)| known == id)?;
         plans.remove(index).map(|(.., plan)| plan)
-    }
-
-    fn plans(&self) -> MutexGuard<'_, VecDeque<(String, usize, T)>> {
-        self.0.lock()
     }
 }
 

@@ -138,13 +138,10 @@ impl Plan {
 
     /// Reports a `corosync.conf` that configd would reject halfway through the restore.
     fn validate_corosync_conf(&mut self, current: &Snapshot, selection: &Selection) {
-        let parse = |content: &Bytes| ClusterConf::parse(std::str::from_utf8(content).ok()?).ok();
+        let parse = |content: &[u8]| Some(ClusterConf::parse(str::from_utf8(content).ok()?).ok()?.totem);
         let Some(change) = self.changes.iter().find(|change| change.path == COROSYNC_CONF) else { return };
-        let active = match current.get(COROSYNC_CONF).map(|entry| &entry.node) {
-            Some(Node::File(content)) if !selection.standalone => parse(content).map(|conf| conf.totem),
-            _ => None,
-        };
-        let problem = match (parse(&change.content).map(|conf| conf.totem), active) {
+        let active = super::content(current, COROSYNC_CONF).filter(|_| !selection.standalone).and_then(parse);
+        let problem = match (parse(&change.content), active) {
             (None, _) => "is invalid".to_owned(),
             (Some(new), Some(active)) if new.cluster_name != active.cluster_name => {
                 format!("belongs to another cluster, '{}'", new.cluster_name)

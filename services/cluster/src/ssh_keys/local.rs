@@ -10,7 +10,6 @@ use quorate_daemon::atomic_file;
 use quorate_formats::ssh_keys::missing;
 use quorate_program::Program;
 use quorate_types::Reason;
-use tonic::Code;
 
 /// Why the node's SSH files were not changed.
 #[derive(Debug, thiserror::Error)]
@@ -30,10 +29,10 @@ impl From<Error> for crate::error::Error {
             Error::Read { source, .. } => (Reason::ReadInput, vec![format!("cause: {source}")], None),
             Error::Change { source, .. } => (Reason::ChangeFile, vec![format!("cause: {source}")], None),
             Error::KeysNotShared { missing, .. } => {
-                (Reason::KeysNotShared, missing, Some("add them to the shared file, then retry".to_owned()))
+                (Reason::KeysNotShared, missing, Some("add them to the shared file, then retry"))
             }
         };
-        Self::with_lines(Code::FailedPrecondition, reason, message, lines, next)
+        Self::precondition(reason, message).with_lines(lines).with_remedy(next)
     }
 }
 

@@ -62,7 +62,7 @@ impl SshKeyService for SshKeys {
             Ok(LocalFiles::Unspecified) => None,
             Ok(LocalFiles::Link) => Some(LocalAction::Link),
             Ok(LocalFiles::UnmergeKnownHosts) => Some(LocalAction::UnmergeKnownHosts),
-            Err(error) => return Err(Error::invalid_parameters(vec![format!("local_files: {error}")]).into()),
+            Err(error) => return Err(Error::invalid_parameter(format!("local_files: {error}")).into()),
         };
         let id = self.runner.start(Update { action }, self.host.clone(), caller::of(&request)).await?;
         Ok(Response::new(self.runner.wait(&id).await?))

@@ -24,7 +24,6 @@ use quorate_client::File;
 use quorate_daemon::Daemon;
 use quorate_task::{Recorder, Task};
 use quorate_types::Reason;
-use tonic::Code;
 use update_core::{PATH, Record};
 
 use crate::{
@@ -83,7 +82,7 @@ fn parse(file: Option<File>) -> Result<Option<(Record, u64)>> {
             let message = format!(
                 "{PATH} is damaged: {error}; delete it with 'pvecm cfg rm {PATH}', and check 'pvecm maintenance status'"
             );
-            Err(Error::new(Code::FailedPrecondition, Reason::UpdateStateDamaged, message))
+            Err(Error::precondition(Reason::UpdateStateDamaged, message))
         }
     }
 }

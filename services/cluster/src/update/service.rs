@@ -67,7 +67,7 @@ impl Updates {
     ) -> Result<api::PlanRollingUpdateResponse> {
         if self.node.cluster_conf().await.is_none() {
             let message = format!("{what}: this node is not in a cluster; update it by hand");
-            return Err(Error::new(Code::FailedPrecondition, Reason::NotInCluster, message));
+            return Err(Error::precondition(Reason::NotInCluster, message));
         }
         let votes = self.node.require_quorum(what).await?;
         let order = self.order(nodes, &votes)?;
@@ -114,7 +114,7 @@ impl Updates {
         let options = convert::options(&request)?;
         let running = |state| {
             let message = format!("{CANNOT_START}: {}", unfinished(state));
-            Error::new(Code::FailedPrecondition, Reason::UpdateRunning, message)
+            Error::precondition(Reason::UpdateRunning, message)
         };
         let previous = super::parse(self.node.store.get(PATH).await?).context(CANNOT_START)?;
         if let Some((record, _)) = previous.as_ref().filter(|(record, _)| !record.state.is_final()) {
@@ -125,13 +125,7 @@ impl Updates {
         let obstacles: Vec<String> = plan.obstacles.iter().chain(of_nodes).cloned().collect();
         if !obstacles.is_empty() {
             let message = format!("{CANNOT_START}: {} check(s) failed; {NOTHING_CHANGED}", obstacles.len());
-            return Err(Error::with_lines(
-                Code::FailedPrecondition,
-                Reason::UpdateNotReady,
-                message,
-                obstacles,
-                None,
-            ));
+            return Err(Error::precondition(Reason::UpdateNotReady, message).with_lines(obstacles));
         }
         let nodes: Vec<String> = plan.nodes.into_iter().map(|node| node.node).collect();
         let mut record = Record::new(&format!("{:016x}", rand::random::<u64>()), user, &nodes, options);
@@ -182,9 +176,7 @@ impl Updates {
             Control::Cancel => "cancel",
         };
         let what = format!("cannot {verb} the rolling update");
-        let rejected = |why: String| {
-            Error::new(Code::FailedPrecondition, Reason::UpdateNotRunning, format!("{what}: {why}"))
-        };
+        let rejected = |why: String| Error::precondition(Reason::UpdateNotRunning, format!("{what}: {why}"));
         for _ in 0..TRIES {
             let (old, version) =
                 self.latest().await.context(&what)?.ok_or_else(|| rejected("none was started".to_owned()))?;

@@ -127,6 +127,14 @@ impl Context {
         self.record().cancel_requested
     }
 
+    /// Checks that no client has requested cancellation.
+    ///
+    /// # Errors
+    /// `PROCEDURE_CANCELLED`.
+    pub fn check_not_cancelled(&self) -> Result<()> {
+        if self.is_cancelled() { Err(Error::cancelled()) } else { Ok(()) }
+    }
+
     /// Waits until a client requests cancellation.
     pub async fn cancelled(&self) {
         // This handle keeps the sender alive, so the wait cannot fail.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prost::Message;
 use prost_types::Any;
 use quorate_state::Newer;
@@ -138,13 +138,13 @@ impl Runner {
             }
             .in_current_span(),
         );
-        launched.await.unwrap_or_else(|error| Err(Error::internal(error.to_string())))
+        launched.await.unwrap_or_else(|error| Err(Error::internal(error)))
     }
 
     /// Takes the procedure's locks and adds it to the list.
     fn register<P: Procedure>(&self, procedure: &P, user: String) -> Result<Context> {
         if let Some(newer) = &self.0.newer {
-            return Err(Error::new(Code::FailedPrecondition, Reason::StateFormatNewer, newer.to_string()));
+            return Err(Error::precondition(Reason::StateFormatNewer, newer.to_string()));
         }
         let record = Record {
             id: format!("{:016x}", rand::random::<u64>()),
@@ -162,7 +162,7 @@ impl Runner {
             events: VecDeque::new(),
             end: None,
         };
-        let mut procedures = self.procedures();
+        let mut procedures = self.0.procedures.lock();
         check_locks(&procedures, &record.locks)?;
         let context = Context::new(self.0.journal.clone(), self.0.cluster.clone(), record);
         context.claim();
@@ -176,7 +176,7 @@ impl Runner {
     /// # Errors
     /// `PROCEDURE_RUNNING`.
     pub fn check_unlocked(&self, lock: &str) -> Result<()> {
-        check_locks(&self.procedures(), &[lock.to_owned()])
+        check_locks(&self.0.procedures.lock(), &[lock.to_owned()])
     }
 
     /// Resumes the interrupted procedures of one kind. Called once per kind when clusterd starts.
@@ -271,18 +271,24 @@ impl Runner {
     }
 
     pub(super) fn find(&self, id: &str) -> Result<Context> {
-        self.procedures().iter().find(|context| context.id() == id).cloned().ok_or_else(|| not_found(id))
+        self.0
+            .procedures
+            .lock()
+            .iter()
+            .find(|context| context.id() == id)
+            .cloned()
+            .ok_or_else(|| not_found(id))
     }
 
     /// Lists the procedures, newest first. A procedure is listed only once it is journaled, so that a listed one survives a
     /// crash.
     pub(super) fn all(&self) -> Vec<Context> {
-        self.procedures().iter().rev().filter(|context| !context.is_starting()).cloned().collect()
+        self.0.procedures.lock().iter().rev().filter(|context| !context.is_starting()).cloned().collect()
     }
 
     fn running_of_kind(&self, kind: &str) -> Vec<Context> {
         let is_wanted = |context: &&Context| context.is_running() && context.record().kind == kind;
-        self.procedures().iter().filter(is_wanted).cloned().collect()
+        self.0.procedures.lock().iter().filter(is_wanted).cloned().collect()
     }
 
     /// Runs a procedure in a task of its own, which contains a panic, and records its outcome.
@@ -310,7 +316,7 @@ impl Runner {
 
     async fn trim_history(&self) {
         let expired: Vec<String> = {
-            let mut procedures = self.procedures();
+            let mut procedures = self.0.procedures.lock();
             let ended =
                 |context: &Context| Some((context.record().end.as_ref()?.time, context.id().to_owned()));
             let mut finished: Vec<(u64, String)> = procedures.iter().filter_map(ended).collect();
@@ -324,10 +330,6 @@ impl Runner {
                 tracing::warn!(error = error.message(), "cannot trim the procedure history");
             }
         }
-    }
-
-    fn procedures(&self) -> MutexGuard<'_, Vec<Context>> {
-        self.0.procedures.lock()
     }
 }
 

@@ -8,7 +8,7 @@ use quorate_daemon::{Root, caller::CALLER_HEADER, client::deadline};
 use quorate_proto::config::v1::{PutRequest, TransactRequest, TransactResponse, get_status_response::State};
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::{Code, Request};
+use tonic::Request;
 
 use super::Context;
 use crate::{
@@ -106,9 +106,8 @@ impl Store {
     /// configd's; `NOT_CLUSTERED`; `INVALID_PARAMETERS` if the file is invalid.
     pub async fn conf(&self) -> Result<CurrentConf> {
         let file = self.read(COROSYNC_CONF).await?.ok_or_else(not_clustered)?;
-        let invalid = |error: &dyn std::fmt::Display| {
-            Error::invalid_parameters(vec![format!("{COROSYNC_CONF}: {error}")])
-        };
+        let invalid =
+            |error: &dyn std::fmt::Display| Error::invalid_parameter(format!("{COROSYNC_CONF}: {error}"));
         let tree = Tree::parse(&file.text()).map_err(|error| invalid(&error))?;
         let conf = ClusterConf::from_tree(&tree).map_err(|error| invalid(&error))?;
         Ok(CurrentConf { file_version: file.version, tree, conf })
@@ -187,7 +186,6 @@ impl From<ConfigStore> for Store {
 }
 
 fn not_clustered() -> Error {
-    let next = "pvecm create NAME, or pvecm add ADDRESS --token TOKEN".to_owned();
-    let message = "this node is not in a cluster";
-    Error::with_lines(Code::FailedPrecondition, Reason::NotClustered, message, Vec::new(), Some(next))
+    let next = "pvecm create NAME, or pvecm add ADDRESS --token TOKEN";
+    Error::precondition(Reason::NotClustered, "this node is not in a cluster").with_remedy(next)
 }

@@ -220,8 +220,8 @@ async fn a_procedure_whose_journal_cannot_be_written_fails_and_does_not_run_agai
 
 #[test]
 fn the_stored_form_of_a_failure_keeps_its_code_reason_lines_and_remedy() {
-    let (lines, remedy) = (vec!["100: locked".to_owned()], Some("retry".to_owned()));
-    let error = Error::with_lines(Code::FailedPrecondition, Reason::GuestsLeft, "left", lines, remedy);
+    let (lines, remedy) = (vec!["100: locked".to_owned()], "retry");
+    let error = Error::precondition(Reason::GuestsLeft, "left").with_lines(lines).with_remedy(remedy);
     let sent = Status::from(error.clone());
 
     let stored = serde_json::to_value(Failure::from(error)).unwrap();

@@ -185,7 +185,7 @@ pub(super) async fn register(node: &NodeAccess, request: &api::RegisterAcmeAccou
             "the terms of service at {} need consent; read them, and retry with --accept-tos, or with their URL in the API",
             quorate_task::log_line(url)
         );
-        return Err(Error::new(Code::FailedPrecondition, Reason::AcmeTermsNotAccepted, message));
+        return Err(Error::precondition(Reason::AcmeTermsNotAccepted, message));
     }
     log(format!("registering account '{name}' at {directory}"));
     let urls: Vec<&str> = contact.iter().map(String::as_str).collect();

@@ -2,17 +2,16 @@
 
 use clusterd_base::error::Error;
 use quorate_types::Reason;
-use tonic::Code;
 
 /// The longest quotation of a server, in characters.
 const MESSAGE_MAX: usize = 600;
 
 pub(super) fn unusable(message: impl Into<String>) -> Error {
-    Error::new(Code::FailedPrecondition, Reason::AcmeConfigInvalid, message)
+    Error::precondition(Reason::AcmeConfigInvalid, message)
 }
 
 pub(super) fn failed(message: impl Into<String>) -> Error {
-    Error::new(Code::FailedPrecondition, Reason::AcmeFailed, message)
+    Error::precondition(Reason::AcmeFailed, message)
 }
 
 /// Quotes an error of the exchange with the server, on one line of bounded length.

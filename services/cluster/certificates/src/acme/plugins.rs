@@ -82,9 +82,7 @@ impl Plugins {
             return Err(Error::invalid_field("id", format!("expected {ID_FORM}")));
         }
         if !digest.is_empty() && *digest != self.digest() {
-            let message =
-                format!("{PLUGINS_CFG} was modified concurrently (digest mismatch): read it again and retry");
-            return Err(Error::new(Code::Aborted, Reason::DigestMismatch, message));
+            return Err(Error::digest_mismatch(PLUGINS_CFG));
         }
         if !r#type.is_empty() {
             if self.position(id).is_ok() {
@@ -95,19 +93,19 @@ impl Plugins {
         }
         let position = self.position(id)?;
         let section = &mut self.sections[position];
-        let invalid = |cause: String| Error::invalid_parameters(vec![cause]);
+
         // Otherwise a user who cannot read the data could send it to another provider.
         let changes_api = settings.get("api").is_some_and(|api| section.get("api") != Some(api.as_str()));
         if changes_api && section.get("data").is_some() && !settings.contains_key("data") {
-            return Err(invalid("data: set or delete it when changing api".to_owned()));
+            return Err(Error::invalid_parameter("data: set or delete it when changing api"));
         }
         for (key, value) in std::collections::BTreeMap::from_iter(settings) {
             if key != "data" && !PUBLIC_KEYS.contains(&key.as_str()) && section.get(key).is_none() {
-                return Err(invalid(format!("unknown setting '{}'", excerpt(key))));
+                return Err(Error::invalid_parameter(format!("unknown setting '{}'", excerpt(key))));
             }
             section.set(key, value);
         }
-        Plugin::parse(section).map_err(invalid)?;
+        Plugin::parse(section).map_err(Error::invalid_parameter)?;
         Ok(section.clone())
     }
 

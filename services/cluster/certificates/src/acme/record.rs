@@ -12,7 +12,6 @@ use quorate_proto::cluster::v1::{Certificate, CertificateUpload};
 use quorate_state::Format;
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::Code;
 
 use super::{command, now, schedule::Lifetime, to_json, unusable};
 use crate::custom::{self, Author};
@@ -71,7 +70,7 @@ impl SlotState {
             let order = command(node, self.slot, "order");
             let message =
                 format!("no certificate from an ACME order of this cluster is installed; {order} orders one");
-            Error::new(Code::FailedPrecondition, Reason::AcmeNotOrdered, message)
+            Error::precondition(Reason::AcmeNotOrdered, message)
         })
     }
 

@@ -80,7 +80,7 @@ impl Acme {
                     "the certificate is due in {} day(s); --force renews it now",
                     wait.div_ceil(86_400)
                 );
-                return Err(Error::new(Code::FailedPrecondition, Reason::AcmeNotDue, message));
+                return Err(Error::precondition(Reason::AcmeNotDue, message));
             }
         } else if state.certificate.is_some() && !request.force {
             let message = "a custom certificate is already installed; --force replaces it";

@@ -87,9 +87,7 @@ async fn start(node: &LocalNode, journal: &mut JoinJournal, progress: Option<&Pr
             progress.step(format!("the previous config store was archived in {backup}")).await;
         }
     }
-    if let Some(progress) = progress {
-        progress.step("starting the ring").await;
-    }
+    readiness::report(progress, "starting the ring").await;
     node.reload_ring().await
 }
 
@@ -124,9 +122,7 @@ pub(super) async fn complete(
 ) -> Result<()> {
     start(node, journal, progress).await.context(what)?;
     readiness::wait(&node.daemons, &node.timeouts, progress).await.context(what)?;
-    if let Some(progress) = progress {
-        progress.step("requesting this node's votes").await;
-    }
+    readiness::report(progress, "requesting this node's votes").await;
     request_promotion(node, journal).await.context(format!("{what}: the node did not get its votes"))?;
     if journal.votes > 0 {
         voting::wait_for_votes(node, &node.name).await;
@@ -205,7 +201,7 @@ pub(super) type Member = ClusterServiceClient<DaemonChannel>;
 /// # Errors
 /// UNAVAILABLE if it cannot be reached.
 async fn member_client(node: &LocalNode, journal: &JoinJournal, address: &str) -> Result<Member> {
-    let ca = journal.ca.parse::<Fingerprint>().map_err(|error| Error::internal(error.to_string()))?;
+    let ca = journal.ca.parse::<Fingerprint>().map_err(Error::internal)?;
     let config = tls::client_config(ca, Some(&node.identity.current()))
         .map_err(|error| Error::internal(chain(&error)))?;
     let channel = peer::connect(address, config, node.timeouts.dial).await;

@@ -15,7 +15,6 @@ use quorate_proto::gateway::v1::{
     access_service_client::AccessServiceClient, cluster_service_client::ClusterServiceClient,
 };
 use quorate_types::Reason;
-use tonic::Code;
 
 use crate::{
     LocalNode,
@@ -95,7 +94,7 @@ fn not_connected(error: DialError) -> Error {
          fingerprint; the password was not sent",
         mismatch.server, mismatch.expected
     );
-    Error::new(Code::FailedPrecondition, Reason::FingerprintMismatch, message)
+    Error::precondition(Reason::FingerprintMismatch, message)
         .with("expected", mismatch.expected)
         .with("found", mismatch.server)
 }

@@ -150,10 +150,7 @@ async fn check_guests(
     if guests.is_empty() {
         return Ok(());
     }
-    let mut named = guests.iter().take(GUESTS_NAMED).cloned().collect::<Vec<_>>().join(", ");
-    if guests.len() > GUESTS_NAMED {
-        named.push_str(&format!(" and {} more", guests.len() - GUESTS_NAMED));
-    }
+    let named = clusterd_base::abridged(guests.iter(), GUESTS_NAMED);
     if force {
         warnings.push(format!("the configs of guests {named} were archived with the previous config store"));
     } else {

@@ -28,14 +28,8 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// Received probes, by link and sender.
 type Heard = Mutex<BTreeSet<(usize, IpAddr)>>;
 
-/// Probes every link to every online member in both directions. With `force`, a blocked link is only a warning.
-pub(super) async fn check(
-    node: &LocalNode,
-    plan: &mut Plan,
-    found: &CheckNodeResponse,
-    force: bool,
-    checks: &mut Checks,
-) {
+/// Probes every link to every online member in both directions. With `plan.force`, a blocked link is only a warning.
+pub(super) async fn check(node: &LocalNode, plan: &mut Plan, found: &CheckNodeResponse, checks: &mut Checks) {
     let ports: Vec<u16> = found.ring_ports.iter().filter_map(|&port| port.try_into().ok()).collect();
     if node.timeouts.probe.is_zero() || ports.len() != plan.addresses.len() {
         return;
@@ -55,7 +49,7 @@ pub(super) async fn check(
         return;
     }
     for blocked in blocked(plan, found, &sockets, &ports, node.timeouts.probe).await {
-        match force {
+        match plan.force {
             true => plan.warnings.push(blocked),
             false => _ = checks.fail(Reason::LinkBlocked, node.name.as_str(), blocked),
         }

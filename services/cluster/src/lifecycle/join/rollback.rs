@@ -82,7 +82,7 @@ async fn withdraw(node: &LocalNode, admission: &Admission) -> Withdrawn {
     }
     let ca = match ca::certificates(&admission.answer.ca_pem) {
         Ok(ca) => Fingerprint::of(&ca[0]),
-        Err(error) => return Withdrawn::No(Error::internal(error.to_string())),
+        Err(error) => return Withdrawn::No(Error::internal(error)),
     };
     if node.identity.current().ca_fingerprint() != Some(ca) {
         let taken = node.identity.install(&admission.answer.certificate_pem, &admission.answer.ca_pem);

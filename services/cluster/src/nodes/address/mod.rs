@@ -327,7 +327,7 @@ impl AddressChange {
                 self.unreachable.join(", "),
                 self.command()
             );
-            return Err(Error::new(Code::FailedPrecondition, Reason::NodeUnreachable, message));
+            return Err(Error::precondition(Reason::NodeUnreachable, message));
         }
         context.step("waiting for the ring");
         retry(|| self.check_ring(node)).await.map_err(|error| match error.is(Reason::ConfReplaced) {
@@ -353,7 +353,7 @@ impl AddressChange {
             let message = format!(
                 "corosync.conf with the new address was replaced by config_version {version}; 'pvecm log' shows why"
             );
-            return Err(Error::new(Code::FailedPrecondition, Reason::ConfReplaced, message));
+            return Err(Error::precondition(Reason::ConfReplaced, message));
         }
         if version < self.config_version || in_use != version {
             return waiting(format!("the ring uses config_version {in_use}, the config store has {version}"));

@@ -63,7 +63,7 @@ impl Survey {
                     let message = format!(
                         "{what}: node '{name}' reports that this node was removed or replaced; {NOTHING_CHANGED}"
                     );
-                    return Err(Error::new(Code::FailedPrecondition, Reason::NodeRemoved, message));
+                    return Err(Error::precondition(Reason::NodeRemoved, message));
                 }
                 Err(error) => drop(survey.unreachable.insert(name, error.message().to_owned())),
             }

@@ -22,7 +22,6 @@ use quorate_proto::cluster::v1::{RenameNodeRequest, RenameNodeResponse, RenameRe
 use quorate_types::{NodeName, Reason};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 
 use super::{POLL_INTERVAL, conf, identity, retry};
 use crate::{
@@ -83,7 +82,7 @@ pub(super) async fn start(
         _ if own == new => return Ok(RenameNodeResponse::default()),
         (_, Some(begun)) if *begun != new => {
             let message = format!("cannot rename node '{own}' to '{new}': {}", unfinished(&own, begun));
-            return Err(Error::new(Code::FailedPrecondition, Reason::NameDiffers, message));
+            return Err(Error::precondition(Reason::NameDiffers, message));
         }
         (marked, _) => (own, Stage::Move, checks::run(node, &new, marked.map(String::as_str)).await?),
     };
@@ -177,7 +176,7 @@ impl Rename {
             // Otherwise clusterd would restart forever.
             if !NodeConfig::load(&node.root).is_ok_and(|config| config.name.as_str() == self.new) {
                 let message = format!("node.toml is invalid or no longer has the name '{}'", self.new);
-                return Err(Error::new(Code::FailedPrecondition, Reason::NameDiffers, message));
+                return Err(Error::precondition(Reason::NameDiffers, message));
             }
             identity::restart_self(node).await?;
         }
@@ -266,14 +265,14 @@ impl Rename {
             (Some(_), None) => {}
             _ => {
                 let message = format!("corosync.conf must list exactly one of the nodes '{old}' and '{new}'");
-                return Err(Error::new(Code::FailedPrecondition, Reason::NodeNotListed, message));
+                return Err(Error::precondition(Reason::NodeNotListed, message));
             }
         }
         let version = current.next_version().max(minimum);
         let name = new.parse::<NodeName>().map_err(|why| Error::invalid_field("name", why.to_string()))?;
         let edited = current.tree.rename_node(old, &name);
         let edited = edited.and_then(|()| current.tree.set("totem.config_version", &version.to_string()));
-        edited.map_err(|error| Error::invalid_parameters(vec![error.to_string()]))?;
+        edited.map_err(Error::invalid_parameter)?;
         Ok(Some((current.tree.print(), version)))
     }
 }

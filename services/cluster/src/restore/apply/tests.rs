@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::fake::FakeStore;
-use quorate_config_backup::Entry;
+use quorate_config_backup::{Entry, Node};
 use quorate_daemon::Root;
 use tokio_util::sync::CancellationToken;
 
