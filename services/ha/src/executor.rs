@@ -200,8 +200,20 @@ impl Executor {
     }
 
     async fn run(mut self, output: &Output, files: &Files, is_for_move: bool) -> Outcome {
+        let mut delay = RETRY_DELAY;
         let result = match output {
-            Output::Start(sid) => self.start(*sid, files).await,
+            Output::Start(sid) => {
+                let result = self.start(*sid, files).await;
+                delay = self.backoff.next(*sid, &result);
+                if let Some(storage) = self.outages.overdue(*sid, &result, Instant::now())
+                    && let Err(status) = &result
+                    && let Ok(is_online_elsewhere) = self.is_only_offline_here(&storage, status).await
+                    && self.outages.gives_up(*sid, is_online_elsewhere)
+                {
+                    return Outcome::Failed(status.message().to_owned());
+                }
+                result
+            }
             Output::Stop(sid) => match self.stop(*sid, self.shutdown_timeout(files, *sid), is_for_move).await
             {
                 Err(status) if is_for_move && has_task(&status) => {
@@ -216,18 +228,6 @@ impl Executor {
             }
             Output::PublishLease(_) | Output::Write(_) | Output::ReadLeases(_) => Ok(()),
         };
-        let delay = match output {
-            Output::Start(sid) => self.backoff.next(*sid, &result),
-            _ => RETRY_DELAY,
-        };
-        if let Output::Start(sid) = output
-            && let Some(storage) = self.outages.overdue(*sid, &result, Instant::now())
-            && let Err(status) = &result
-            && let Ok(is_online_elsewhere) = self.is_only_offline_here(&storage, status).await
-            && self.outages.gives_up(*sid, is_online_elsewhere)
-        {
-            return Outcome::Failed(status.message().to_owned());
-        }
         let outcome = Outcome::from(result);
         if matches!(outcome, Outcome::Retryable(_)) {
             tokio::time::sleep(delay).await;

@@ -249,15 +249,11 @@ struct Feeder {
 impl Feeder {
     /// `None` if no feeder runs, or if it is just exiting.
     async fn connect(root: &Root, device: &Path) -> Result<Option<Self>, WatchdogError> {
+        use io::ErrorKind::{ConnectionRefused, InvalidInput, NotFound};
         match UnixStream::connect(root.run_dir().join(SOCKET)).await {
             Ok(stream) => Self::greeted(stream, device).await,
-            Err(error)
-                if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) =>
-            {
-                Ok(None)
-            }
-            // The path is too long for a socket, so no feeder can have bound it.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(None),
+            // With `InvalidInput`, the path is too long for a socket, so no feeder can have bound it.
+            Err(error) if matches!(error.kind(), NotFound | ConnectionRefused | InvalidInput) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }

@@ -59,28 +59,21 @@ impl Service {
         let storages = self.node.local.storage().list_storages(query).await?.into_inner().storages;
         let name = &self.node.name;
         for (storage, bytes) in &request.storages {
-            match storages.iter().find(|known| &known.name == storage) {
-                None => obstacles.push(format!(
-                    "node '{name}' has no storage '{storage}'; choose another with --targetstorage"
-                )),
+            obstacles.push(match storages.iter().find(|known| &known.name == storage) {
+                None => format!("node '{name}' has no storage '{storage}'; choose another with --targetstorage"),
                 Some(known) if !known.active => {
-                    obstacles.push(format!(
-                        "storage '{storage}' cannot be used on node '{name}': {}",
-                        known.problem
-                    ));
+                    format!("storage '{storage}' cannot be used on node '{name}': {}", known.problem)
                 }
-                Some(known)
-                    if !known.content.iter().any(|content| content == "images" || content == "rootdir") =>
-                {
-                    obstacles.push(format!("storage '{storage}' on node '{name}' does not allow content type 'images' or 'rootdir'"));
+                Some(known) if !known.content.iter().any(|kind| kind == "images" || kind == "rootdir") => {
+                    format!("storage '{storage}' on node '{name}' does not allow content type 'images' or 'rootdir'")
                 }
-                Some(known) if known.free_bytes < *bytes => obstacles.push(format!(
+                Some(known) if known.free_bytes < *bytes => format!(
                     "storage '{storage}' on node '{name}' has {} MiB free, {} MiB are needed",
                     known.free_bytes >> 20,
                     bytes.div_ceil(1 << 20)
-                )),
-                Some(_) => {}
-            }
+                ),
+                Some(_) => continue,
+            });
         }
         Ok(storages.iter().any(|known| request.storages.contains_key(&known.name) && !known.active))
     }

@@ -10,7 +10,7 @@ use std::{
 
 use migration_core::bandwidth::TokenBucket;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
 /// Under a limit, data is sent in this many chunks per second, which keeps pauses short.
@@ -75,7 +75,7 @@ impl Throttle {
     }
 }
 
-/// A stream whose reads are rate-limited. Writes are not.
+/// A reader that keeps to a limit.
 pub(crate) struct Throttled<S> {
     stream: S,
     throttle: Throttle,
@@ -103,20 +103,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
         let read = buffer.filled().len() - before;
         self.pause = self.throttle.pause(read).map(|pause| Box::pin(pause) as _);
         Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for Throttled<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 

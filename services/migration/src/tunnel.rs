@@ -95,21 +95,24 @@ async fn outgoing(
     tunnel_client: TunnelClient,
     channel: &str,
     transport: Transport,
-    qemu: UnixStream,
+    mut qemu: UnixStream,
 ) -> io::Result<()> {
     let chunk_size = tunnel_client.throttle.chunk_size(BUFFER);
-    let throttled = |qemu| Throttled::new(qemu, tunnel_client.throttle.clone());
+    // Only what QEMU sends is limited.
+    let (from_qemu, to_qemu) = qemu.split();
+    let throttled = tokio::io::join(Throttled::new(from_qemu, tunnel_client.throttle.clone()), to_qemu);
     match transport {
         Transport::Plain => {
             let mut stream = tunnel_client.dial(transport).await?;
             stream.write_all(tunnel_client.header(channel).as_bytes()).await?;
             if channel == MEMORY_FD {
                 with_timeout(read_line(&mut stream)).await?;
+                drop(throttled);
                 return pass_fd(stream, qemu).await;
             }
-            proxy(throttled(qemu), stream, chunk_size).await
+            proxy(throttled, stream, chunk_size).await
         }
-        Transport::Tls => proxy(throttled(qemu), tunnel_client.connect_tls(channel).await?, chunk_size).await,
+        Transport::Tls => proxy(throttled, tunnel_client.connect_tls(channel).await?, chunk_size).await,
     }
 }
 

@@ -14,11 +14,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The interfaces by name, without the loopback interface and those of guests.
 pub(crate) async fn list() -> Result<Vec<NetworkInterface>, Error> {
     let ip = Program::new("ip", "iproute2").args(["-json", "-details", "address", "show"]).deadline(TIMEOUT);
-    let links = ip
-        .run()
-        .await
-        .map_err(io::Error::other)
-        .and_then(|json| Ok(serde_json::from_str::<Vec<Value>>(&json)?));
+    let json = ip.run().await.map_err(io::Error::other);
+    let links = json.and_then(|json| Ok(serde_json::from_str::<Vec<Value>>(&json)?));
     Ok(parse(&links.map_err(Error::file("ip"))?))
 }
 

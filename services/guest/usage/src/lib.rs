@@ -49,7 +49,7 @@ use self::{catalog::Catalog, history::History, node::NodeSample};
 pub use self::{grpc::Service, resources::maintenance};
 
 /// The last sample of a guest that has a process.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 struct GuestSample {
     /// The fields from its configuration.
     guest: GuestResource,

@@ -15,7 +15,7 @@ use guestd_qemu::vm::Vm;
 use guestd_volumes::Error;
 use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_pki::{fingerprint::Fingerprint, identity};
-use quorate_proto::usage::v1::{GuestUsage, storage_resource};
+use quorate_proto::usage::v1::storage_resource;
 use quorate_types::Vmid;
 use serde_json::Value;
 use tokio::{
@@ -68,6 +68,7 @@ impl<T: Copy> Probe<T> {
 }
 
 /// A guest that has a process.
+#[derive(Default)]
 struct Tracked {
     sample: GuestSample,
     /// When `sample` was taken; `None` before the first.
@@ -263,17 +264,9 @@ impl Sampler {
         let Some(pid) = pid.filter(|_| reload || !self.tracked.contains_key(&vmid)) else { return };
         let Ok((kind, config)) = monitor.registry.config(vmid).await else { return };
         let host_cpus = monitor.usage.samples.lock().node.usage.cpus;
-        let guest = describe(vmid.get(), kind, config.values(), host_cpus);
-        let usage = GuestUsage { pid, ..GuestUsage::default() };
-        let tracked = self.tracked.entry(vmid).or_insert_with(|| Tracked {
-            sample: GuestSample { guest: Default::default(), usage, cpu_seconds: 0.0 },
-            sampled_at: None,
-            values: Vec::new(),
-            disk_io: Probe::default(),
-            disk_used: Probe::default(),
-            loop_io_start: None,
-        });
-        tracked.sample.guest = guest;
+        let sample = &mut self.tracked.entry(vmid).or_default().sample;
+        sample.guest = describe(vmid.get(), kind, config.values(), host_cpus);
+        sample.usage.pid = pid;
     }
 
     /// Samples the host, and returns the values for the history.

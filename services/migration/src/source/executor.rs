@@ -522,7 +522,7 @@ impl Shared {
         let tunnel_client = self.tunnel()?;
         let copied = facts.iter().filter(|volume| volumes.contains_key(&volume.volume_id));
         let total = copied.map(|volume| volume.allocated_bytes).sum();
-        let mut copy = VolumeCopier::new(&self.node, &self.id, tunnel_client, self.inputs.clone(), total);
+        let mut copy = VolumeCopier::new(&self.node, tunnel_client, self.inputs.clone(), total);
         let copied = self.cancelled.run_until_cancelled(copy.copy_all(&volumes)).await;
         copied.unwrap_or(Err(Error::RolledBack))
     }

@@ -34,7 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Copies volumes and reports progress.
 pub(super) struct VolumeCopier<'a> {
     local: &'a LocalClients,
-    migration_id: &'a str,
     target: MigrationPeerServiceClient<DaemonChannel>,
     tunnel_client: TunnelClient,
     inputs: mpsc::Sender<Input>,
@@ -47,22 +46,12 @@ impl<'a> VolumeCopier<'a> {
     /// `total` is the estimated size of all volumes in bytes.
     pub(super) fn new(
         node: &'a Node,
-        migration_id: &'a str,
         tunnel_client: TunnelClient,
         inputs: mpsc::Sender<Input>,
         total: u64,
     ) -> Self {
         let target = client(tunnel_client.clone());
-        Self {
-            local: &node.local,
-            migration_id,
-            target,
-            tunnel_client,
-            inputs,
-            done: 0,
-            total,
-            last_report: None,
-        }
+        Self { local: &node.local, target, tunnel_client, inputs, done: 0, total, last_report: None }
     }
 
     /// Copies each source volume to its target volume, sequentially.
@@ -90,7 +79,7 @@ impl<'a> VolumeCopier<'a> {
         let written = async move { target.write_volume(ReceiverStream::new(stream)).await.map(drop) };
         let written = tokio::spawn(tracing::Instrument::in_current_span(written));
         let mut first = WriteVolumeRequest {
-            migration_id: self.migration_id.to_owned(),
+            migration_id: self.tunnel_client.id.clone(),
             volume_id: to.to_owned(),
             archive: has_format(from, Format::Subvol),
             ..WriteVolumeRequest::default()
