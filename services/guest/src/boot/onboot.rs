@@ -298,20 +298,16 @@ impl Run<'_> {
             cause = offline.check(guests, &config).await;
             if cause.is_none() {
                 tracing::error!(vmid = vmid.get(), error, "onboot start failed");
-                note_outage(guests, vmid, &format!("it failed to start at boot: {error}"));
-                guests
-                    .cluster_log(Priority::Error, format!("guest {vmid} failed to start at boot: {error}"))
-                    .await;
+                let failure = format!("failed to start at boot: {error}");
+                note_outage(guests, vmid, &format!("it {failure}"));
+                guests.cluster_log(Priority::Error, format!("guest {vmid} {failure}")).await;
             }
         }
         let Some(cause) = cause else { return Ok(Turn::Skipped) };
         if self.reported.insert(vmid) {
-            note_outage(
-                guests,
-                vmid,
-                &format!("it starts when its storage is available: {}", cause.message()),
-            );
-            let message = format!("guest {vmid} starts when its storage is available: {}", cause.message());
+            let delay = format!("starts when its storage is available: {}", cause.message());
+            note_outage(guests, vmid, &format!("it {delay}"));
+            let message = format!("guest {vmid} {delay}");
             tracing::warn!("{message}");
             guests.cluster_log(Priority::Warning, message).await;
         }

@@ -42,11 +42,7 @@ impl Access {
     pub(crate) fn require_root(self, key: &str, reason: &str) -> Result<(), Error> {
         match self {
             Self::Full => Ok(()),
-            Self::Session => Err(RegistryError::OperatorOnly(session::Denied {
-                key: key.to_owned(),
-                reason: reason.to_owned(),
-            })
-            .into()),
+            Self::Session => Err(operator_only(session::Denied { key: key.into(), reason: reason.into() })),
         }
     }
 
@@ -209,18 +205,13 @@ impl Access {
 
     /// Checks the source of a restore and the settings that replace those of the archive. The resulting
     /// configuration is checked like that of a clone.
-    pub(crate) fn check_restore(
-        self,
-        kind: GuestKind,
-        vmid: Vmid,
-        archive: &str,
-        entries: &[ConfigEntry],
-    ) -> Result<(), Error> {
-        check_text(entries, &VmConfig::default())?;
-        if archive.starts_with('/') {
+    pub(crate) fn check_restore(self, kind: GuestKind, request: &api::RestoreRequest) -> Result<(), Error> {
+        let vmid = Vmid::try_from(request.vmid)?;
+        check_text(&request.entries, &VmConfig::default())?;
+        if request.archive.starts_with('/') {
             self.require_root("archive", "a login cannot choose a host path, only STORAGE:backup/NAME")?;
         }
-        if self == Self::Full { Ok(()) } else { check_entries(kind, vmid, entries) }
+        if self == Self::Full { Ok(()) } else { check_entries(kind, vmid, &request.entries) }
     }
 
     /// Checks a file that is uploaded or downloaded.

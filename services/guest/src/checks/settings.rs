@@ -65,7 +65,9 @@ pub(crate) async fn check_settings(
     {
         return Err(error);
     }
-    check_storage_types(guests, vmid, kind, config).await?;
+    let mut next = config.clone();
+    settings::apply_supported_pending(kind, &mut next);
+    check_storage_types(guests, vmid, &next).await?;
     let mut found = settings::of_restart(kind, config);
     found.extend(guestd_qemu::withheld::findings(config).await);
     found.extend(guestd_qemu::passthrough::unplugged(config));
@@ -99,15 +101,8 @@ async fn has_run_under_ha(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
 }
 
 /// Blames the storage for a volume such as `san:0.0.1.scsi-36001`, which would otherwise be reported as a syntax error.
-async fn check_storage_types(
-    guests: &Guests,
-    vmid: Vmid,
-    kind: GuestKind,
-    config: &VmConfig,
-) -> Result<(), Error> {
-    let mut next = config.clone();
-    settings::apply_supported_pending(kind, &mut next);
-    for reference in references::active(&next) {
+async fn check_storage_types(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    for reference in references::active(config) {
         if reference.target == Target::Unsupported
             && (Slot::of(&reference.key).is_some() || reference.key == "rootfs")
             && let Some(name) = reference.storage()

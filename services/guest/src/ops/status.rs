@@ -4,6 +4,7 @@ use guest_core::{command_line, container};
 use guestd_host::guard;
 use guestd_qemu::vm::Vm;
 use prost_types::Timestamp;
+use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{VmConfig, container::Mount, drive},
     paths,
@@ -31,7 +32,7 @@ impl Guests {
             Ok(loaded) => Ok(self.vm_status(vmid, &loaded.config)),
             // HA has recovered it elsewhere, or its configuration is unreadable. The agent must know of its process.
             Err(error) if !error.is_retryable() && self.containers.get(vmid).is_some() => Ok(GuestStatus {
-                failure: quorate_daemon::telemetry::chain(&error),
+                failure: chain(&error),
                 ..self.container_status(vmid, &VmConfig::default())
             }),
             // A guest that is to come has a process here and its configuration elsewhere.
@@ -68,10 +69,7 @@ impl Guests {
 
     /// What is known of a guest whose configuration cannot be read.
     pub(crate) fn unreadable(&self, vmid: Vmid, error: &Error) -> GuestStatus {
-        GuestStatus {
-            failure: quorate_daemon::telemetry::chain(error),
-            ..self.vm_status(vmid, &VmConfig::default())
-        }
+        GuestStatus { failure: chain(error), ..self.vm_status(vmid, &VmConfig::default()) }
     }
 
     /// The guests of both kinds whose configurations lie with this node.

@@ -12,7 +12,7 @@ use quorate_proto::guest::v1::{SetConfigRequest, VolumeDeletion};
 use quorate_types::Vmid;
 
 use crate::{
-    admit::{Caller, Intent, admit},
+    admit::{Admitted, Caller, Intent, admit},
     error::{Error, RegistryError, VolumeError},
     guests::Guests,
     ops::configure::change::{apply_changes, revert_pending},
@@ -62,7 +62,7 @@ pub(crate) async fn volumes_to_delete(
     revert_pending(config, &request.revert);
     apply_changes(config, &entries, &request.delete, false);
     let keys = unused_keys(config, &requested);
-    let released = remove_unused(guests, vmid, config, &keys).await?;
+    let released = remove_unused(&mut guest, &keys).await?;
     Ok(Doomed { requested, released })
 }
 
@@ -74,13 +74,9 @@ fn unused_keys(config: &VmConfig, volumes: &[VolumeId]) -> Vec<String> {
     unused.map(|one| one.key).collect()
 }
 
-/// Removes `unusedN` keys from `config` and returns their volumes. Fails if anything else needs one of them.
-async fn remove_unused(
-    guests: &Guests,
-    vmid: Vmid,
-    config: &mut VmConfig,
-    keys: &[String],
-) -> Result<Vec<VolumeId>, Error> {
+/// Removes `unusedN` keys from the configuration and returns their volumes. Fails if anything else needs one of them.
+async fn remove_unused(guest: &mut Admitted<'_>, keys: &[String]) -> Result<Vec<VolumeId>, Error> {
+    let (guests, vmid, config) = (guest.guests(), guest.vmid(), &mut guest.config);
     let (present, mut volumes) = (references::active(config), Vec::new());
     for key in keys {
         let unused = present.iter().find(|one| one.key == *key && one.is_unused());
@@ -134,7 +130,7 @@ pub(crate) async fn delete_unused(
     if guest.config.flag("protection") {
         return Err(RegistryError::Protected(vmid.get()).into());
     }
-    let volumes = remove_unused(guests, vmid, &mut guest.config, keys).await?;
+    let volumes = remove_unused(&mut guest, keys).await?;
     let volumes = super::templates::with_renamed(guests, &guest.config, volumes).await;
     let operation = guests.volumes.journal.begin(vmid);
     // A disk becomes unused only once QEMU has closed it.

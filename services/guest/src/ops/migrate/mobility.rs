@@ -78,7 +78,7 @@ pub(crate) async fn check_clone_target(
     if target.is_empty() || target == guests.node {
         return Ok(());
     }
-    let invalid = |reason| Err(RegistryError::InvalidField { field: "target", reason }.into());
+    let invalid = |reason| Err(Error::invalid("target", reason));
     if guests.cluster_nodes().await?.get(target) != Some(&true) {
         return invalid(format!("'{}' is not an online node; see 'pvecm nodes'", excerpt(target)));
     }

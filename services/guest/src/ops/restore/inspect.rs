@@ -10,7 +10,7 @@ use quorate_types::GuestKind;
 use super::{container::read_head, find, vma_reader::VmaReader};
 use crate::{
     checks::access::Access,
-    error::{Error, RegistryError},
+    error::Error,
     guests::Guests,
     ops::{backup::earlier_guests, configure::view::masked},
 };
@@ -28,7 +28,7 @@ pub(crate) async fn config(guests: &Guests, archive: &str, access: Access) -> Re
     let text = place.io(move || Ok(File::open(path).and_then(|file| read_config(file, kind)))).await?;
     let text = text.map_err(|error| {
         let reason = format!("cannot read '{}': {}", excerpt(archive), chain(&error));
-        RegistryError::InvalidField { field: "archive", reason }
+        Error::invalid("archive", reason)
     })?;
     let text = if access == Access::Full { text.into() } else { masked(text.into()) };
     Ok(String::from_utf8_lossy(&text).into_owned())

@@ -110,7 +110,7 @@ pub(crate) async fn restore(
     stream: Option<Held<Decompressor>>,
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
-    access.check_restore(kind, vmid, &request.archive, &request.entries)?;
+    access.check_restore(kind, request)?;
     earlier_guests::check_archive(guests, access, &request.archive).await?;
     let trust = archive_trust(guests, request, access).await?;
     if kind == GuestKind::Vm {

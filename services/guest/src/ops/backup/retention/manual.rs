@@ -11,7 +11,7 @@ use quorate_types::GuestKind;
 use super::{Identity, Since, delete, is_unmarked, own_archives, recorded_creation, superfluous, wall_clock};
 use crate::{
     checks::{access::Access, earlier_guests::administers},
-    error::{Error, RegistryError},
+    error::Error,
     guests::Guests,
     ops::{
         backup::{
@@ -37,7 +37,7 @@ pub(crate) async fn prune(
                 "storage '{}' has no retention policy; give one, such as keep-last=3",
                 options.storage
             );
-            RegistryError::InvalidField { field: "prune_backups", reason }
+            Error::invalid("prune_backups", reason)
         })?)?;
     let directory = storage.directory()?.join(DUMP);
     let listed = directory.clone();

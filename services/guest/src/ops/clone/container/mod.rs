@@ -19,7 +19,7 @@ use crate::{
         configure::container::renew_mac_addresses,
         create::container::host_key,
         disk::files::copy_files,
-        snapshot::{self, container::unsupported},
+        snapshot::container::{native, unsupported},
     },
 };
 
@@ -48,13 +48,11 @@ pub(super) async fn copy(
         new_volumes.push(reservation.link(&mut config, mount, base).await?);
     }
     let mut sources = guests.containers.locate_mounts(vmid, copied).await?;
-    let (mut snapshotted, mut pause) = (Vec::new(), snapshot::container::native::Pause::default());
+    let (mut snapshotted, mut pause) = (Vec::new(), native::Pause::default());
     if !request.snapshot.is_empty() {
-        snapshot::container::native::switch_to_snapshot(guests, vmid, &mut sources, &request.snapshot)
-            .await?;
+        native::switch_to_snapshot(guests, vmid, &mut sources, &request.snapshot).await?;
     } else if guests.is_running(vmid) {
-        (snapshotted, pause) =
-            snapshot::container::native::switch_to_temporary(guests, &task.operation, &mut sources).await?;
+        (snapshotted, pause) = native::switch_to_temporary(guests, &task.operation, &mut sources).await?;
     }
     for from in sources {
         let Some(volume) = from.mount.volume() else { continue };

@@ -13,7 +13,7 @@ use quorate_types::{GuestKind, Vmid};
 use super::templates;
 use crate::{
     admit::{Caller, Intent, admit},
-    error::{Error, RegistryError},
+    error::Error,
     guests::Guests,
     ops::kind_of,
 };
@@ -52,7 +52,7 @@ pub(crate) async fn resize(guests: &Guests, vmid: Vmid, request: &ResizeDiskRequ
         let reason = format!(
             "invalid size '{size}': expected at least the current {present}, as a total (40G) or an increment (+8G)"
         );
-        RegistryError::InvalidField { field: "size", reason }
+        Error::invalid("size", reason)
     })?;
     let (bytes, resized, mounted_by) = match &line {
         Line::Drive(drive) => {
