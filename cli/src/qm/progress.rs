@@ -1,9 +1,6 @@
 //! Migration progress: a progress bar on a terminal, plain lines elsewhere.
 
-use std::{
-    io,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_proto::migration::v1::Progress;
@@ -166,6 +163,8 @@ fn draw(bar: &ProgressBar, progress: &Progress) {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use std::sync::{Arc, Mutex};
 
     use indicatif::TermLike;

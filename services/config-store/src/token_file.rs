@@ -1,6 +1,6 @@
 //! API tokens, which are stored in priv/token.cfg as `user secret`, one per line, as in Proxmox VE.
 
-use config_store_core::{ConfigPath, Tree};
+use config_store_core::Tree;
 use quorate_formats::{credentials::tokens, paths::TOKEN_CFG};
 
 use crate::status::QueryError;
@@ -26,7 +26,7 @@ mod tests {
     fn only_a_whole_line_is_a_token() {
         let mut tree = Tree::new();
         assert!(matches!(verify(&tree, "root@pam!a", "s1"), Err(QueryError::TokenUnknown)), "no file");
-        let path = |text: &str| text.parse::<ConfigPath>().expect("a path");
+        let path = |text: &str| text.parse::<config_store_core::ConfigPath>().expect("a path");
         tree.apply(0, 1, &Operation::Mkdir { path: path("priv") }).expect("created");
         let content = Bytes::from_static(b"root@pam!a s1\nroot@pam!b s2");
         let put = Operation::Put { path: path(TOKEN_CFG), expect: Expect::Any, content };
