@@ -150,8 +150,7 @@ pub(crate) async fn show(
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
     let ConfigArgs { vmid, current, snapshot } = args;
-    let message =
-        api::GetConfigRequest { vmid, current, snapshot, r#type: kind.into(), ..Default::default() };
+    let message = api::GetConfigRequest { vmid, current, snapshot, r#type: kind.into() };
     let answer = client.guests().get_config(client.request(message)).await?.into_inner();
     let pair = |entry: api::ConfigEntry| (entry.key, entry.value);
     let entries: BTreeMap<String, String> = answer.entries.into_iter().map(pair).collect();

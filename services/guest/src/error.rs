@@ -21,10 +21,10 @@ pub(crate) enum Error {
     Registry(RegistryError),
     /// Fencing rules the request out.
     #[error(transparent)]
-    Fencing(guestd_fencing::Error),
+    Fencing(Box<guestd_fencing::Error>),
     /// A replication job, its record or a replica rules the request out, or has failed.
     #[error(transparent)]
-    Replication(guestd_replication::Error),
+    Replication(Box<guestd_replication::Error>),
     /// The VMID is in use.
     #[error("guest {vmid} already exists on node '{node}'; choose another VMID")]
     GuestExists {
@@ -346,7 +346,7 @@ impl From<guestd_fencing::Error> for Error {
     fn from(error: guestd_fencing::Error) -> Self {
         match error {
             guestd_fencing::Error::Registry(error) => Self::Registry(error),
-            error => Self::Fencing(error),
+            error => Self::Fencing(Box::new(error)),
         }
     }
 }
@@ -356,7 +356,7 @@ impl From<guestd_replication::Error> for Error {
         match error {
             guestd_replication::Error::Registry(error) => Self::Registry(error),
             guestd_replication::Error::Fencing(error) => Self::Fencing(error),
-            error => Self::Replication(error),
+            error => Self::Replication(Box::new(error)),
         }
     }
 }

@@ -258,7 +258,10 @@ impl Session<'_> {
             self.installed.clone_from(&placements);
         }
         let add = move || {
-            placements.iter().filter(|_| since_boot() <= latest).try_for_each(|it| it.address().add(lifetime))
+            placements
+                .iter()
+                .filter(|_| since_boot() <= latest)
+                .try_for_each(|it| it.address().assign(lifetime))
         };
         if let Err(error) = spawn_blocking(add).await? {
             tracing::error!(%error, "cannot add the floating address");

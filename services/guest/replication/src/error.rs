@@ -25,7 +25,7 @@ pub enum Error {
     },
     /// HA rules the request out. It never holds an error of the registry.
     #[error(transparent)]
-    Fencing(guestd_fencing::Error),
+    Fencing(Box<guestd_fencing::Error>),
     /// The guest, its volumes, its process or the config store cannot be used.
     #[error(transparent)]
     Registry(GuestError),
@@ -37,7 +37,7 @@ impl From<guestd_fencing::Error> for Error {
     fn from(error: guestd_fencing::Error) -> Self {
         match error {
             guestd_fencing::Error::Registry(error) => Self::Registry(error),
-            error => Self::Fencing(error),
+            error => Self::Fencing(Box::new(error)),
         }
     }
 }

@@ -48,7 +48,7 @@ impl PassiveAddress<'_> {
     ///
     /// # Errors
     /// The kernel's error.
-    pub fn add(self, lifetime: Duration) -> io::Result<()> {
+    pub fn assign(self, lifetime: Duration) -> io::Result<()> {
         let (mut message, mut lifetimes) = (self.message(), AddressCacheInfo::default());
         lifetimes.ifa_valid = lifetime.as_secs() as u32;
         let mut flags = AddressFlags::NoPrefixRoute;

@@ -50,8 +50,8 @@ fn a_passive_address_is_deprecated_has_no_route_and_can_be_renewed_and_removed_t
     set_link_up("lo", true).unwrap();
     for (address, marks) in ADDRESSES.into_iter().zip([["/32", "passive"], ["/128", "nodad"]]) {
         let shown = || ip(&format!("address show to {address}"));
-        passive(address).add(Duration::from_secs(5)).unwrap();
-        passive(address).add(Duration::from_secs(599)).unwrap();
+        passive(address).assign(Duration::from_secs(5)).unwrap();
+        passive(address).assign(Duration::from_secs(599)).unwrap();
         for word in
             marks.into_iter().chain(["global", "deprecated", "dynamic", "noprefixroute", "valid_lft 59"])
         {
@@ -64,7 +64,7 @@ fn a_passive_address_is_deprecated_has_no_route_and_can_be_renewed_and_removed_t
         passive(address).remove().unwrap();
 
         let without_link = PassiveAddress { link: 99, ..passive(address) };
-        assert_eq!(without_link.add(Duration::from_secs(5)).unwrap_err().raw_os_error(), Some(ENODEV));
+        assert_eq!(without_link.assign(Duration::from_secs(5)).unwrap_err().raw_os_error(), Some(ENODEV));
         without_link.remove().unwrap();
     }
 }
@@ -86,7 +86,7 @@ fn all_connections_to_an_address_are_reset_and_no_others() {
     };
     for (address, other) in ADDRESSES.into_iter().zip(["127.0.0.1", "::1"]) {
         let address = passive(address);
-        address.add(Duration::from_secs(600)).unwrap();
+        address.assign(Duration::from_secs(600)).unwrap();
         // The list of this many connections needs several datagrams.
         let connections: Vec<_> = (0..200).map(|_| connect(address.ip)).collect();
         let other = connect(other.parse().unwrap());

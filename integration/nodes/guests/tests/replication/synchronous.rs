@@ -259,7 +259,7 @@ async fn a_stop_keeps_the_replica_and_a_crash_or_a_failed_disk_loses_nothing() {
 /// Whether the QEMU of a running VM hangs if its guest trims a replicated SATA disk.
 async fn can_trim_hang(node: &Node, vmid: &str) -> bool {
     let found = qmp(node, vmid, "query-version", json!({})).await;
-    let version = ["major", "minor", "micro"].map(|part| found["qemu"][part].as_u64().unwrap());
+    let version = ["major", "minor", "micro"].map(|part| found["qemu"][part].as_u64().expect("a number"));
     version < [10, 0, 10] || ([10, 1, 0]..[11, 0, 1]).contains(&version)
 }
 
