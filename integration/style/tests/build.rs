@@ -18,11 +18,12 @@ fn members() -> Vec<(String, toml::Table)> {
 }
 
 /// One line for each crate that these arguments of `cargo tree` select, with its version and features.
-fn resolved(selection: &[&str]) -> BTreeSet<String> {
+fn resolved(selection: &[&str], edges: &str) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--offline", "--color=never", "--prefix=none", "--format={p} [{f}]"])
         // Without a target, a crate that is also a build dependency is shown only once.
         .arg("--target=host-tuple")
+        .args(["--edges", edges])
         .args(selection)
         .current_dir(top())
         .output()
@@ -51,15 +52,18 @@ fn every_package_has_the_workspace_features_as_a_dev_dependency() {
 
 #[test]
 fn one_package_resolves_the_same_features_as_the_workspace() {
-    let workspace = resolved(&["--workspace"]);
-    for selection in [&["-p", "workspace-features"][..], &["-p", "quorate"]] {
-        let alone = resolved(selection);
-        let different: Vec<&String> = alone.difference(&workspace).collect();
-        assert!(
-            different.is_empty(),
-            "{selection:?} would compile these again; enable the workspace's features in \
-             integration/support/features/Cargo.toml: {different:#?}"
-        );
+    // Among all edges, a build dependency's features can hide the same ones of a normal dependency.
+    for edges in ["normal,build,dev", "normal,dev,no-proc-macro"] {
+        let workspace = resolved(&["--workspace"], edges);
+        for selection in [&["-p", "workspace-features"][..], &["-p", "quorate"]] {
+            let alone = resolved(selection, edges);
+            let different: Vec<&String> = alone.difference(&workspace).collect();
+            assert!(
+                different.is_empty(),
+                "{selection:?} would compile these again; enable the workspace's features in \
+                 integration/support/features/Cargo.toml: {different:#?}"
+            );
+        }
     }
 }
 
