@@ -134,7 +134,7 @@ async fn unused_disks(node: &Node) {
         .await;
     sh(node, &format!("rm {images}/120/vm-120-disk-2.raw; qm start 120")).await;
     let log = sh(node, "vzdump 120 --stdout 2>log | qmrestore - 121; qm stop 120; cat log").await;
-    assert!(log.contains("WARN: unused2 (local:120/vm-120-disk-2.raw) is not included"), "{log}");
+    assert!(log.contains("warning: unused2 (local:120/vm-120-disk-2.raw) is not included"), "{log}");
     assert_eq!(sh(node, "qm config 121 | grep unused").await, "unused0: local:121/vm-121-disk-0.raw\n");
     sh(node, &format!("cd {images}; cmp 120/vm-120-disk-0.raw 121/vm-121-disk-0.raw")).await;
 
@@ -157,7 +157,7 @@ async fn unused_container_volumes(node: &Node) {
     sh(node, "pct set 210 --delete mp0,mp1; truncate -s 0 var/lib/vz/images/210/vm-210-disk-2.raw").await;
     let log =
         sh(node, "pct start 210; vzdump 210 --stdout 2>log | pct restore 211 -; pct stop 210; cat log").await;
-    assert!(log.contains("WARN: unused1 (local:210/vm-210-disk-2.raw) is not included"), "{log}");
+    assert!(log.contains("warning: unused1 (local:210/vm-210-disk-2.raw) is not included"), "{log}");
     sh(node, "vzdump 211 --stdout >211.tar; pct restore 211 - --force <211.tar").await;
     assert_eq!(sh(node, "pct config 211 | grep unused").await, "unused0: local:211/vm-211-disk-1.raw\n");
     // The second generation shows that the first restore has left nothing in the way.
@@ -178,7 +178,7 @@ async fn unused_container_volumes(node: &Node) {
         .await;
     sh(node, "pct set 214 --delete mp0; vzdump 213 --stdout | pct restore 214 - --force").await;
     let log = sh(node, "vzdump 214 --stdout 2>&1 >214.tar").await;
-    assert!(log.contains("WARN: unused0") && log.contains("users outside the container"), "{log}");
+    assert!(log.contains("warning: unused0") && log.contains("users outside the container"), "{log}");
 }
 
 async fn hooks(node: &Node) {
