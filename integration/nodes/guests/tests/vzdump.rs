@@ -158,7 +158,7 @@ async fn unused_container_volumes(node: &Node) {
     let log =
         sh(node, "pct start 210; vzdump 210 --stdout 2>log | pct restore 211 -; pct stop 210; cat log").await;
     assert!(log.contains("warning: unused1 (local:210/vm-210-disk-2.raw) is not included"), "{log}");
-    sh(node, "vzdump 211 --stdout >211.tar; pct restore 211 - --force <211.tar").await;
+    sh(node, "vzdump 211; pct restore 211 $PWD/var/lib/vz/dump/vzdump-lxc-211-*.zst --force").await;
     assert_eq!(sh(node, "pct config 211 | grep unused").await, "unused0: local:211/vm-211-disk-1.raw\n");
     // The second generation shows that the first restore has left nothing in the way.
     sh(node, "vzdump 211 --stdout | pct restore 212 -").await;
