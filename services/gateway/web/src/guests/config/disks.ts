@@ -220,7 +220,7 @@ function attachUnused(subject: Subject, key: string) {
   openEditor(subject, {
     title: `Attach ${fileOf(volume)}`,
     inputs: [{ ...BUS, hint }, ...diskInputs("scsi0", (values) => values.bus)],
-    defaults: { bus: slot ? stem(slot) : usualBus(subject.state.next), scsi0: `${volume},discard=on` },
+    defaults: { bus: slot ? stem(slot) : usualBus(subject.state.next), scsi0: volume },
     finish(change, _, state) {
       // The name of a deleted volume is given to the next one.
       if (state.next.get(key) !== subject.state.next.get(key))

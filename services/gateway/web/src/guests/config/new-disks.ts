@@ -66,7 +66,7 @@ export function addDriveItems(subject: Subject): MenuItem[] {
         { key: "source", label: "Content", type: "image", choices: choices({ "": "Empty" }) },
         ...diskInputs("scsi0", (values) => values.bus),
       ],
-      defaults: { size: "32", bus: usualBus(state.next), scsi0: "discard=on" },
+      defaults: { size: "32", bus: usualBus(state.next), scsi0: "" },
       finish: (change, _, latest) => added(subject, latest, change.bus ?? "", newDisk(change)),
     });
   const cd = () =>

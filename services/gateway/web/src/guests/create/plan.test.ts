@@ -7,7 +7,7 @@ const place = { name: "web", storage: "nas", bridge: "vmbr0" };
 
 test("a VM from an ISO image boots its disk before the installer", () => {
   const config = vmConfig({ ...VM, ...place, image: "nas:iso/a.iso", user: "left-over" }, "qcow2");
-  assert.equal(config.scsi0, "nas:32,format=qcow2,discard=on");
+  assert.equal(config.scsi0, "nas:32,format=qcow2");
   assert.equal(config.ide2, "nas:iso/a.iso,media=cdrom");
   assert.equal(config.boot, "order=scsi0;ide2;net0");
   assert.equal(config.ciuser, undefined);
@@ -16,7 +16,7 @@ test("a VM from an ISO image boots its disk before the installer", () => {
 test("a cloud image is imported, and gets DHCP unless it has no NIC", () => {
   const values = { ...VM, ...place, source: "cloud" as const, image: "nas:import/a.qcow2", gateway: "192.0.2.1" };
   const config = vmConfig(values, "");
-  assert.equal(config.scsi0, "nas:0,discard=on,import-from=nas:import/a.qcow2");
+  assert.equal(config.scsi0, "nas:0,import-from=nas:import/a.qcow2");
   assert.deepEqual([config.scsi1, config.ipconfig0], ["nas:cloudinit", "ip=dhcp"]);
   assert.equal(vmConfig({ ...values, bridge: NO_NIC }, "").ipconfig0, "");
   assert.equal(vmConfig({ ...values, bridge: NAT, vlan: "5" }, "").net0, "virtio");
@@ -25,7 +25,7 @@ test("a cloud image is imported, and gets DHCP unless it has no NIC", () => {
 test("Windows 11 gets Secure Boot, a TPM and devices that its installer knows", () => {
   const config = vmConfig({ ...VM, ...place, ...presetOf("win11"), source: "empty" }, "");
   assert.equal(config.efidisk0, "nas:1,efitype=4m,pre-enrolled-keys=1");
-  assert.deepEqual([config.tpmstate0, config.sata0], ["nas:1,version=v2.0", "nas:64,discard=on"]);
+  assert.deepEqual([config.tpmstate0, config.sata0], ["nas:1,version=v2.0", "nas:64"]);
   assert.match(config.net0, /^e1000e,/);
 });
 

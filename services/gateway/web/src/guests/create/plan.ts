@@ -156,7 +156,7 @@ export function vmConfig(values: Vm, format: string): Change {
     cpu: withChanges("cpu", "", { cputype: values.cpu.trim() }),
     machine: values.machine === "pc" ? "" : values.machine,
     scsihw: initial(false, "scsihw"),
-    [disk]: withChanges(disk, "", { file, format, discard: "on", "import-from": isCloud ? image : "" }),
+    [disk]: withChanges(disk, "", { file, format, "import-from": isCloud ? image : "" }),
     net0,
     serial0: values.serial ? "socket" : "",
     agent: values.agent ? "1" : "",
