@@ -1,4 +1,4 @@
-//! What `qm` and `pct` have in common: the two types of guests, and the arguments that name one.
+//! The guest types and the arguments that `qm` and `pct` share.
 //!
 //! The help of a command that takes these arguments stands at its variant of `Command`. A doc comment here would replace it.
 

@@ -27,7 +27,7 @@ use crate::{
 /// Syslog priority of cluster log entries.
 const NOTICE: u32 = 5;
 
-/// Who this node is, and how it reaches its other daemons and the other nodes.
+/// This node's identity, and its connections to its other daemons and to the other nodes.
 pub struct NodeAccess {
     /// Prefix of all paths.
     pub root: Root,

@@ -1,4 +1,4 @@
-//! What the parts of clusterd share. It knows none of them, and cannot change this node's membership.
+//! The base of clusterd's crates. It knows none of them, and cannot change this node's membership.
 //!
 //! | module | holds |
 //! |---|---|

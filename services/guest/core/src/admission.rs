@@ -9,7 +9,7 @@ use quorate_types::Vmid;
 /// The configuration key with the ID of the migration that holds the config lock.
 pub const MIGRATION_ID: &str = "migrationid";
 
-/// What an operation is about to do to a guest.
+/// The kind of access to a guest that an operation requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
     /// Start it.
@@ -55,7 +55,7 @@ impl Intent {
     }
 }
 
-/// Who asks for an operation.
+/// The origin of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
     /// A user, or a job that acts for one.
@@ -163,7 +163,7 @@ pub enum Lock {
     Other,
 }
 
-/// What a condition means for an operation.
+/// The table's decision for one intent under one condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The condition does not matter, so guestd does not look for it.

@@ -44,7 +44,7 @@ const UNGUARDED_MAX: Duration = Duration::from_secs(15);
 pub(crate) const LEASE_ENDED: &str = "this node's HA lease has ended";
 const LEASE_LOST: &str = "this node has lost its HA lease, so another node may have taken the guest over";
 
-/// What is known of the lease epoch in which a guest's guard was armed.
+/// The known state of the lease epoch in which a guest's guard was armed.
 enum Epoch {
     Unguarded,
     Known(u64),
@@ -191,7 +191,7 @@ pub(crate) fn verdict(fencing: &Fencing, vmid: Vmid) -> Verdict {
     if is_stale { defer_to_guard(&fencing.registry, vmid, verdict) } else { verdict }
 }
 
-/// What the end of the HA lease would mean for a guest, as its status reports it to had.
+/// The consequences of the end of the HA lease for a guest, as its status reports it to had.
 #[derive(Debug)]
 pub struct Exposure {
     /// Whether a takeover is safe from the guest's late writes.

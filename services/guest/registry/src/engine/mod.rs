@@ -37,7 +37,7 @@ pub use self::{
 /// Why a step that changes a guest can rely on its lock and its configuration.
 const SEEN: &str = "the reconciler changes only a guest that it has seen";
 
-/// What the engine needs from the operations above it.
+/// The steps that the operations perform for the engine when it undoes or completes one.
 pub trait Steps: Deref<Target = Registry> + Send + Sync + 'static {
     /// The error of an operation.
     type Error: std::error::Error + From<Error> + Send + Sync + 'static;
