@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use clusterd_base::retry;
+use quorate_client::Contention;
 use quorate_daemon::caller;
 use quorate_formats::{
     acme::OrderConfig,
@@ -72,7 +72,13 @@ impl NodeOptionsService for Service {
             );
         }
         let store = Store::new(&self.0.root).as_user(&caller::of(&request));
-        retry::on_conflict(|| self.edit(&store, request.get_ref())).await?;
+        let mut contention = Contention::default();
+        loop {
+            match self.edit(&store, request.get_ref()).await {
+                Err(error) if error.is_conflict() && contention.retry().await => {}
+                edited => break edited?,
+            }
+        }
         Ok(Response::new(api::SetNodeOptionsResponse {}))
     }
 }

@@ -1,6 +1,7 @@
 //! Read-modify-write of `ha/resources.cfg`, `ha/groups.cfg` and `ha/crm_commands`.
 
 use ha_core::{Edit, manager};
+use quorate_client::Contention;
 use quorate_formats::{
     ha::{
         Groups, Resources, Sid, groups, resources,
@@ -16,19 +17,16 @@ use crate::{
     store::Store,
 };
 
-/// Compare-and-swap attempts under concurrent writes.
-const ATTEMPTS: usize = 8;
-
 /// Commits the edits that `prepare` derives from the store's files. After a conflict, they are derived again.
 pub(crate) async fn commit<F>(store: &Store, prepare: impl Fn() -> F) -> Result<()>
 where
     F: Future<Output = Result<Vec<Edit>>>,
 {
-    let mut retries = 1..ATTEMPTS;
+    let mut contention = Contention::default();
     loop {
         let edits = prepare().await?;
         match store.transact(&edits).await {
-            Err(error) if error.is_conflict() && retries.next().is_some() => {}
+            Err(error) if error.is_conflict() && contention.retry().await => {}
             result => return result.map(drop),
         }
     }

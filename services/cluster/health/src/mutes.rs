@@ -2,11 +2,8 @@
 
 use std::time::Duration;
 
-use clusterd_base::{
-    error::{Error, Result},
-    retry,
-};
-use quorate_client::ConfigStore;
+use clusterd_base::error::{Error, Result};
+use quorate_client::{ConfigStore, Contention};
 use quorate_daemon::clock;
 use quorate_proto::gateway::v1::{Finding, Mute, MuteFindingRequest, UnmuteFindingRequest};
 use quorate_state::Format;
@@ -138,16 +135,18 @@ pub(super) async fn remove(store: &ConfigStore, request: &UnmuteFindingRequest) 
 }
 
 async fn change(store: &ConfigStore, edit: impl Fn(&mut Vec<Mute>) -> Result<()>) -> Result<Vec<Mute>> {
-    retry::on_conflict(|| async {
+    let mut contention = Contention::default();
+    loop {
         let (mut mutes, version) = match store.get_linearizable(PATH).await? {
             Some(file) => (parse(&file.content)?, file.version),
             None => (Vec::new(), 0),
         };
         edit(&mut mutes)?;
-        store.put(PATH, print(mutes.clone())?, Some(version)).await?;
-        Ok(mutes)
-    })
-    .await
+        match store.put(PATH, print(mutes.clone())?, Some(version)).await {
+            Err(error) if error.is_conflict() && contention.retry().await => {}
+            written => return Ok(written.map(|_| mutes)?),
+        }
+    }
 }
 
 #[cfg(test)]

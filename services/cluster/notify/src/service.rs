@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use quorate_client::Contention;
 use quorate_daemon::{caller, clock, status::plain};
 use quorate_formats::syntax::property;
 use quorate_proto::cluster::v1::{self as api, notification_service_server::NotificationService};
@@ -15,7 +16,7 @@ use crate::{
     notification::Notification,
     queue::Queue,
     schema::{Schema, is_flag, values},
-    store::{ATTEMPTS, Snapshot, modified},
+    store::{Snapshot, modified},
     target::Failure,
 };
 
@@ -61,21 +62,21 @@ fn sorted(settings: HashMap<String, api::NotificationValues>) -> BTreeMap<String
 
 impl Notifier {
     async fn edit(&self, edit: Edit, digest: &str, user: &str) -> Result<(), Status> {
-        for _ in 0..ATTEMPTS {
+        let mut contention = Contention::default();
+        loop {
             let snapshot = Snapshot::read(&self.0.store).await?;
             if !digest.is_empty() && digest != snapshot.digest() {
-                break;
+                return Err(modified());
             }
             let new = edit.apply(&Config::parse(snapshot.sources.clone()).map_err(syntax_error)?)?;
             match snapshot.replace(&self.0.store, new, user).await {
-                Err(error) if error.is_conflict() => continue,
+                Err(error) if error.is_conflict() && contention.retry().await => continue,
                 written => written?,
             }
             // The next notification uses the change. If this fails, the watch catches up.
             self.reload().await;
             return Ok(());
         }
-        Err(modified())
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
 /// The files that make up [`Sources`].
 pub(crate) const PATHS: [&str; 4] = [PUBLIC_PATH, PRIVATE_PATH, USER_CFG, DATACENTER_CFG];
 /// Attempts of a read or a change while others write the files.
-pub(crate) const ATTEMPTS: usize = 16;
+const ATTEMPTS: usize = 16;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Snapshot {

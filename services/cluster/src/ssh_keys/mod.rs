@@ -5,13 +5,13 @@ mod local;
 use std::{path::Path, time::Duration};
 
 use prost_types::Any;
+use quorate_client::Contention;
 use quorate_daemon::{Root, caller};
 use quorate_formats::ssh_keys::{self, AUTHORIZED_KEYS, KNOWN_HOSTS};
 use quorate_proto::cluster::v1::{
     UpdateSshKeysRequest, UpdateSshKeysResponse, ssh_key_service_server::SshKeyService,
     update_ssh_keys_request::LocalFiles,
 };
-use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Request, Response, Status};
 
@@ -20,8 +20,6 @@ use crate::{
     procedure::{Context, Procedure, Runner, Store, pack},
 };
 
-/// Attempts to merge into a file that other nodes write concurrently.
-const ATTEMPTS: u32 = 16;
 /// Time limit for publishing the keys after a create, join or adoption.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -157,7 +155,8 @@ impl Host {
 
     /// Edits a shared file with compare-and-swap.
     async fn merge(&self, path: &str, edit: impl Fn(&str) -> String) -> Result<()> {
-        for _ in 0..ATTEMPTS {
+        let mut contention = Contention::default();
+        loop {
             let (text, version) =
                 self.store.read(path).await?.map(|file| (file.text(), file.version)).unwrap_or_default();
             let merged = edit(&text);
@@ -165,12 +164,10 @@ impl Host {
                 return Ok(());
             }
             match self.store.put(path, merged, version).await {
-                Err(error) if error.is_conflict() => {}
+                Err(error) if error.is_conflict() && contention.retry().await => {}
                 result => return result,
             }
         }
-        let message = format!("cannot update {path}: it was modified concurrently {ATTEMPTS} times");
-        Err(Error::new(Code::Aborted, Reason::Aborted, message))
     }
 
     async fn with_files<T: Send + 'static>(

@@ -2,10 +2,7 @@
 
 mod messages;
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use firewall_core::{
     Facts,
@@ -15,7 +12,7 @@ use firewall_core::{
     macros,
     validate::{Owner, validate},
 };
-use quorate_client::{ConfigStore, Timeouts, Transaction};
+use quorate_client::{ConfigStore, Contention, Timeouts, Transaction};
 use quorate_daemon::{caller::CALLER_HEADER, client::deadline};
 use quorate_formats::paths;
 use quorate_proto::{
@@ -34,8 +31,6 @@ use crate::{
 
 /// Edits in one request.
 const EDITS_MAX: usize = 16;
-/// How long an edit is repeated while other writers win.
-const RETRY_TIME: Duration = Duration::from_secs(15);
 /// How long a read waits for the replica to catch up.
 const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 
@@ -129,7 +124,7 @@ impl Editor {
             return Err(Error::Field { field: "edits", reason: format!("the limit is {EDITS_MAX}") }.into());
         }
         let edits = edits.into_iter().map(messages::edit).collect::<Result<Arc<[Edit]>, _>>()?;
-        let began = Instant::now();
+        let mut contention = Contention::default();
         loop {
             let _turn = self.turn.lock().await;
             let Some(transaction) = self.plan(&path, edits.clone(), ignore_references).await? else { break };
@@ -140,7 +135,7 @@ impl Editor {
             }
             match self.store.config_client().transact(request).await.map_err(quorate_client::Error::from) {
                 Ok(_) => break,
-                Err(error) if error.is_conflict() && began.elapsed() < RETRY_TIME => {}
+                Err(error) if error.is_conflict() && contention.retry().await => {}
                 Err(error) => return Err(error.into()),
             }
         }

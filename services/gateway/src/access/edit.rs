@@ -1,9 +1,9 @@
 //! One transaction on `user.cfg` and the files of passwords, token secrets, second factors and realms.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use quorate_client::Transaction;
+use quorate_client::{Contention, Transaction};
 use quorate_formats::{
     access::{AccessControl, Permissions},
     credentials::{
@@ -23,9 +23,6 @@ use crate::{
     error::Error,
     realms::{Realms, SECRETS},
 };
-
-/// Maximum attempts for an edit that conflicts with other writers: other nodes, and guestd for pools.
-const ATTEMPTS: u64 = 20;
 
 /// The files during an edit.
 pub(crate) struct Edit {
@@ -135,7 +132,7 @@ async fn apply(
     change: &mut Change<'_, String>,
 ) -> Result<Arc<Accounts>, Error> {
     let (store, turn) = (&logins.node.store, logins.editing.lock().await);
-    let mut attempt = 0;
+    let mut contention = Contention::default();
     let (message, logged_out) = loop {
         let files = logins.sessions.files().await?;
         let versions = files.each_ref().map(|file| file.as_ref().map_or(0, |file| file.version));
@@ -177,12 +174,9 @@ async fn apply(
             _ => {}
         }
         store.ensure_dir("priv").await?;
-        attempt += 1;
         match store.transact(transaction).await {
             Ok(_) => break (message, edit.logged_out),
-            Err(error) if error.is_conflict() && attempt < ATTEMPTS => {
-                tokio::time::sleep(Duration::from_millis(rand::random_range(0..=10 * attempt))).await;
-            }
+            Err(error) if error.is_conflict() && contention.retry().await => {}
             Err(error) => return Err(error.into()),
         }
     };

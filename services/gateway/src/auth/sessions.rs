@@ -13,7 +13,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
-use quorate_client::{ConfigStore, File};
+use quorate_client::{ConfigStore, Contention, File};
 use quorate_daemon::{
     Root,
     caller::DIGESTS_HEADER,
@@ -37,8 +37,6 @@ use crate::error::Error;
 
 /// The file with the signing key and the revoked sessions.
 pub const SESSIONS: &str = "priv/quorate/sessions";
-/// Attempts of an update that conflicts with concurrent writes.
-const ATTEMPTS: usize = 5;
 /// How long after a call to configd its digest file is trusted, in case configd can neither update nor remove it.
 const DIGEST_FILE_TRUST: Duration = Duration::from_secs(1);
 /// The key for all users in [`Record::generations`].
@@ -293,7 +291,7 @@ impl Sessions {
 
     async fn update(&self, update: impl Fn(&mut Record)) -> Result<Record, Error> {
         let now = now();
-        let mut attempts = 0;
+        let mut contention = Contention::default();
         loop {
             let file = self.store.get(SESSIONS).await?;
             let version = file.as_ref().map_or(0, |file| file.version);
@@ -303,14 +301,13 @@ impl Sessions {
             update(&mut record);
             let updated = record.pruned(now);
             let text = serde_json::to_string_pretty(&updated).expect("a record is plain data") + "\n";
-            attempts += 1;
             match self.store.compare_and_swap(SESSIONS, text, version).await {
                 Ok(_) => {
                     // In case configd is unavailable at the next call.
                     let _ = self.refresh().await;
                     return Ok(updated);
                 }
-                Err(error) if error.is_conflict() && attempts < ATTEMPTS => {}
+                Err(error) if error.is_conflict() && contention.retry().await => {}
                 Err(error) => return Err(error.into()),
             }
         }

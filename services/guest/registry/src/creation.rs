@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{File, Transaction};
+use quorate_client::{Contention, File, Transaction};
 use quorate_formats::{
     guest::{
         creation::{Creation, DIRECTORY, path},
@@ -14,9 +14,6 @@ use quorate_types::Vmid;
 
 use crate::Registry;
 use crate::error::Error;
-
-/// The attempts of a change that conflicts with another one.
-const ATTEMPTS: usize = 8;
 
 fn parse(vmid: Vmid, file: Option<&File>) -> Result<Creation, Error> {
     let Some(file) = file else { return Ok(Creation::default()) };
@@ -36,7 +33,7 @@ pub async fn update(
     change: impl Fn(&mut Creation) + Send,
 ) -> Result<(), Error> {
     registry.store.ensure_dir(DIRECTORY).await?;
-    let mut attempts = 1;
+    let mut contention = Contention::default();
     loop {
         let file = registry.store.get_linearizable(&path(vmid)).await?;
         let mut creation = parse(vmid, file.as_ref())?;
@@ -46,7 +43,7 @@ pub async fn update(
             .put(&path(vmid), creation.encode(), Some(file.map_or(0, |file| file.version)))
             .await
         {
-            Err(error) if error.is_conflict() && attempts < ATTEMPTS => attempts += 1,
+            Err(error) if error.is_conflict() && contention.retry().await => {}
             written => return Ok(written.map(drop)?),
         }
     }

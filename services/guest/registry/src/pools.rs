@@ -1,7 +1,7 @@
 //! A guest's lines in `user.cfg`. They change in the transaction that completes or deletes its configuration, so a failed create
 //! grants nothing, and the next guest with a VMID inherits no permissions.
 
-use quorate_client::Transaction;
+use quorate_client::{Contention, Transaction};
 use quorate_daemon::status;
 use quorate_formats::{paths::USER_CFG, settings::excerpt, users::UserConfig};
 use quorate_types::{Reason, Vmid};
@@ -11,8 +11,6 @@ use tonic::Code;
 use crate::Registry;
 use crate::error::Error;
 
-/// The most writes of other nodes that one transaction may lose to.
-const ATTEMPTS_MAX: usize = 200;
 /// Queues this daemon's edits, which would otherwise invalidate each other.
 static EDITS: Mutex<()> = Mutex::const_new(());
 
@@ -63,13 +61,14 @@ impl Registry {
     ) -> Result<u64, Error> {
         let _turn = EDITS.lock().await;
         let (mut users, mut version) = self.users().await?;
-        for _ in 0..ATTEMPTS_MAX {
+        let mut contention = Contention::default();
+        loop {
             let mut transaction = base.clone();
             if edit(&mut users)? {
                 transaction.put(USER_CFG, users.print(), Some(version));
             }
             let error = match self.store.transact(transaction).await {
-                Err(error) if error.is_conflict() => error,
+                Err(error) if error.is_conflict() && contention.retry().await => error,
                 result => return Ok(result?.version),
             };
             let tried = version;
@@ -78,6 +77,5 @@ impl Registry {
                 return Err(error.into());
             }
         }
-        Err(Error::Unavailable("user.cfg is being changed continuously; retry".to_owned()))
     }
 }

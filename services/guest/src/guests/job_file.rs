@@ -2,7 +2,7 @@
 
 use guestd_registry::Registry;
 use guestd_volumes::digest;
-use quorate_client::Priority;
+use quorate_client::{Contention, Priority};
 use quorate_formats::{
     paths::JOBS_CFG,
     syntax::{section, text},
@@ -10,9 +10,6 @@ use quorate_formats::{
 use quorate_types::Vmid;
 
 use crate::error::Error;
-
-/// Attempts of a change that conflicts with another one.
-const ATTEMPTS: usize = 8;
 
 /// Removes a VMID from the exclusions of these jobs.
 pub(crate) async fn end_exclusions(guests: &Registry, vmid: Vmid, ids: &[String]) -> Result<(), Error> {
@@ -45,18 +42,18 @@ pub(crate) async fn change_jobs(
     expected_digest: &str,
     change: impl Fn(&str) -> Result<String, Error>,
 ) -> Result<(), Error> {
-    for _ in 0..ATTEMPTS {
+    let mut contention = Contention::default();
+    loop {
         let file = guests.store.get_linearizable(JOBS_CFG).await?;
         let (content, version) = file.map(|file| (file.content, file.version)).unwrap_or_default();
         if !expected_digest.is_empty() && expected_digest != digest(&content) {
-            break;
+            return Err(Error::JobsChanged);
         }
         let text = change(&String::from_utf8_lossy(&content))?;
         match guests.store.put(JOBS_CFG, text, Some(version)).await {
             Ok(_) => return Ok(()),
-            Err(error) if error.is_conflict() => {}
+            Err(error) if error.is_conflict() && contention.retry().await => {}
             Err(error) => return Err(error.into()),
         }
     }
-    Err(Error::JobsChanged)
 }

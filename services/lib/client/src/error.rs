@@ -47,7 +47,7 @@ impl Error {
         self.kind
     }
 
-    /// Whether a write was rejected because the store differs from what the caller had read. Read again and retry.
+    /// Whether a write was rejected because the store differs from what the caller had read. Read again and retry, with [`crate::Contention`].
     ///
     /// A compare-and-swap that loses against a creation or a deletion does not get [`ErrorKind::VersionMismatch`].
     #[must_use]

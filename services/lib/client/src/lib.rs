@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `store.rs` | [`ConfigStore`]: reads, paged listings, compare-and-swap, history and the cluster log |
 //! | `calls.rs` | its gRPC calls |
+//! | `contention.rs` | [`Contention`]: the retries of a change that conflicts with other writers |
 //! | `counters.rs` | [`Counters`]: which files and status keys have changed |
 //! | `direct.rs` | [`store_channel`]: a local program's channel to configd, with the gateway as its fallback |
 //! | `transaction.rs` | [`Transaction`]: operations that are applied atomically |
@@ -14,6 +15,7 @@
 //! | `fake/` | an in-memory configd for the tests of other crates |
 
 mod calls;
+mod contention;
 mod counters;
 mod direct;
 mod error;
@@ -27,6 +29,7 @@ mod transaction;
 pub mod unavailable;
 mod watch;
 
+pub use contention::Contention;
 pub use counters::{Count, Counters};
 pub use direct::store_channel;
 pub use error::{Error, ErrorKind};

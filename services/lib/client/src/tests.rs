@@ -85,6 +85,24 @@ async fn conditional_writes_need_the_current_version() {
 }
 
 #[tokio::test]
+async fn fifty_concurrent_changes_of_one_file_all_succeed() {
+    let (_dir, fake, store) = setup();
+    fake.put("shared", "");
+    let append = async || {
+        let mut contention = crate::Contention::default();
+        loop {
+            let file = store.get_linearizable("shared").await.unwrap().unwrap();
+            match store.compare_and_swap("shared", file.text() + "x", file.version).await {
+                Err(error) if error.is_conflict() && contention.retry().await => {}
+                result => return result,
+            }
+        }
+    };
+    futures_util::future::try_join_all((0..50).map(|_| append())).await.unwrap();
+    assert_eq!(fake.text("shared").unwrap().len(), 50);
+}
+
+#[tokio::test]
 async fn a_check_reports_a_creation_a_change_and_a_deletion_as_conflicts() {
     let (_dir, fake, store) = setup();
     fake.put("other", "");

@@ -4,9 +4,8 @@ use clusterd_base::{
     NodeAccess,
     error::{Error, Result},
     files::digest,
-    retry,
 };
-use quorate_client::File;
+use quorate_client::{Contention, File};
 use quorate_formats::{
     acme::{ID_FORM, PLUGINS_CFG, PUBLIC_KEYS, Plugin, STANDALONE, is_id},
     settings::excerpt,
@@ -122,13 +121,16 @@ impl Plugins {
 /// Changes the file by compare-and-swap.
 pub(super) async fn edit<T>(node: &NodeAccess, change: impl Fn(&mut Plugins) -> Result<T>) -> Result<T> {
     let store = store(node);
-    retry::on_conflict(|| async {
+    let mut contention = Contention::default();
+    loop {
         let mut plugins = Plugins::parse(store.read(PLUGINS_CFG).await?)?;
         let result = change(&mut plugins)?;
         node.store.ensure_dir(account::DIRECTORY).await?;
-        store.put(PLUGINS_CFG, plugins.sections.to_string(), plugins.version).await.map(|()| result)
-    })
-    .await
+        match store.put(PLUGINS_CFG, plugins.sections.to_string(), plugins.version).await {
+            Err(error) if error.is_conflict() && contention.retry().await => {}
+            written => return written.map(|()| result),
+        }
+    }
 }
 
 fn check(node: &NodeAccess, section: &Section) -> Result<Plugin, String> {

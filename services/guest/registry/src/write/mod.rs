@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use engine_core::{Phase, Record};
 use futures_util::future::BoxFuture;
 use guestd_volumes::Operation;
-use quorate_client::Transaction;
+use quorate_client::{Contention, Transaction};
 use quorate_formats::{
     guest::{VmConfig, VolumeId},
     paths::{self, DELETIONS},
@@ -23,9 +23,6 @@ use tonic::Code;
 use crate::{Error, LoadedConfig, Registry};
 
 pub use self::access::{GuestLock, Permit, WriteAccess, WriteGuard};
-
-/// Retries of an attach that has lost against a deletion by `pvesm free`.
-const DELETION_RETRIES: usize = 10;
 
 /// Who writes a configuration.
 #[derive(Clone, Copy)]
@@ -197,7 +194,7 @@ impl Registry {
         let Some((operation, _)) = write.record.as_ref().filter(|_| !attached.is_empty()) else {
             return self.commit(write, base).await;
         };
-        let (journal, mut retries) = (&self.volumes.journal, 0..DELETION_RETRIES);
+        let (journal, mut contention) = (&self.volumes.journal, Contention::default());
         loop {
             let (mut transaction, deletions) = (base.clone(), journal.deletions().await?);
             transaction.append(volumes::check_new_references(self, vmid, config, &attached).await?);
@@ -210,7 +207,7 @@ impl Registry {
             let result = self.commit(write, transaction).await;
             // The conflict may be due to `pvesm free`, which has deleted some other volume.
             let is_conflict = result.as_ref().is_err_and(|error| error.conflict().is_some());
-            if !is_conflict || journal.deletions().await? == deletions || retries.next().is_none() {
+            if !is_conflict || journal.deletions().await? == deletions || !contention.retry().await {
                 return result;
             }
         }

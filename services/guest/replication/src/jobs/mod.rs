@@ -22,10 +22,10 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt::Display, time::Duration};
+use std::fmt::Display;
 
 use guestd_registry::Registry;
-use quorate_client::Transaction;
+use quorate_client::{Contention, Transaction};
 use quorate_formats::{
     paths::REPLICATION_CFG,
     replication::{Config, Definition, JobId, Mode},
@@ -34,11 +34,6 @@ use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
 use crate::{Error, Result, store};
-
-/// Attempts of a change that conflicts with others.
-const ATTEMPTS: usize = 32;
-/// The longest pause between two of them, in milliseconds.
-const BACKOFF_MAX_MS: u64 = 100;
 
 /// The ID in a request.
 fn job_id(vmid: u32, number: u32) -> Result<JobId> {
@@ -84,12 +79,14 @@ async fn commit<T, F>(registry: &Registry, plan: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<(Transaction, T)>>,
 {
-    for _ in 0..ATTEMPTS {
+    let mut contention = Contention::default();
+    loop {
         let (transaction, result) = plan().await?;
         if transaction.is_empty() || store::try_commit(registry, transaction).await? {
             return Ok(result);
         }
-        tokio::time::sleep(Duration::from_millis(rand::random_range(0..BACKOFF_MAX_MS))).await;
+        if !contention.retry().await {
+            return Err(changed());
+        }
     }
-    Err(changed())
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use guestd_registry::{creation, engine::Report};
 use guestd_replication::destroy::{forget_guest, remove_replicas, request_deletion};
-use quorate_client::{Priority, Transaction};
+use quorate_client::{Contention, Priority, Transaction};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     access::Privilege::DatastoreAllocate,
@@ -61,17 +61,18 @@ pub(crate) async fn destroy(
     }
     let has_replica = !remove_replicas(&guests.replication, vmid).await;
     // First the configuration: a guest without disks could not be told from one whose disks are lost.
-    let mut transaction = Transaction::default();
-    firewall::delete_rules(guests, vmid, &mut transaction).await?;
-    if has_replica {
-        request_deletion(guests, vmid, &mut transaction).await?;
+    let (operation, mut contention) = (guests.volumes.journal.begin(vmid), Contention::default());
+    loop {
+        let entries = delete_entries(guests, vmid, has_replica, purge).await?;
+        match guest.delete(&operation, &volumes, entries).await {
+            // Other guests share the files of HA and of the jobs. A change of this guest's own configuration voids the checks above.
+            Err(Error::Registry(error))
+                if error.conflict().is_some()
+                    && guests.load_latest_config(vmid).await?.version == guest.version
+                    && contention.retry().await => {}
+            deleted => break deleted?,
+        }
     }
-    forget_guest(guests, vmid, &mut transaction).await?;
-    if purge {
-        self::purge(guests, vmid, &mut transaction).await?;
-    }
-    let operation = guests.volumes.journal.begin(vmid);
-    guest.delete(&operation, &volumes, transaction).await?;
     guests.outages.end(vmid);
     guests.fencing.complete_takeover(vmid).await;
     guests.fencing.forget_fences(vmid).await;
@@ -84,6 +85,25 @@ pub(crate) async fn destroy(
         return Err(Error::VolumesLeft { vmid: vmid.get(), reasons });
     }
     Ok(DestroyResponse { freed })
+}
+
+/// The writes that delete what other files store about a guest.
+async fn delete_entries(
+    guests: &Guests,
+    vmid: Vmid,
+    has_replica: bool,
+    purge: bool,
+) -> Result<Transaction, Error> {
+    let mut transaction = Transaction::default();
+    firewall::delete_rules(guests, vmid, &mut transaction).await?;
+    if has_replica {
+        request_deletion(guests, vmid, &mut transaction).await?;
+    }
+    forget_guest(guests, vmid, &mut transaction).await?;
+    if purge {
+        self::purge(guests, vmid, &mut transaction).await?;
+    }
+    Ok(transaction)
 }
 
 async fn own_volumes(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<BTreeSet<VolumeId>, Error> {

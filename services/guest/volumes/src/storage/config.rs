@@ -1,7 +1,7 @@
 //! `pvesm add`, `set` and `remove`: changes of `storage.cfg` and of the storages' secrets.
 
 use bytes::Bytes;
-use quorate_client::{File, Priority, Transaction};
+use quorate_client::{Contention, File, Priority, Transaction};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::references,
@@ -16,8 +16,6 @@ use quorate_proto::guest::v1::{ConfigEntry, GetStorageConfigResponse, StorageDef
 
 use crate::{Error, Storages, digest};
 
-/// Attempts of a change that conflicts with another one.
-const ATTEMPTS: usize = 5;
 /// The keyring that a Ceph cluster of Proxmox VE keeps for its administrator.
 const CEPH_ADMIN_KEYRING: &str = "priv/ceph.client.admin.keyring";
 /// The most guests that a warning names.
@@ -148,10 +146,11 @@ impl Storages {
         expected_digest: &str,
         restored: Option<Secrets>,
     ) -> Result<(Vec<String>, Secrets), Error> {
-        for _ in 0..ATTEMPTS {
+        let mut contention = Contention::default();
+        loop {
             let file = self.node.store.get_linearizable(STORAGE_CFG).await?.unwrap_or(ABSENT);
             if !expected_digest.is_empty() && expected_digest != digest_of(&file) {
-                break;
+                return Err(Error::StorageConfigChanged);
             }
             let edited = edit::edit(&file.content, name, change).map_err(|error| rejected(name, error))?;
             let secrets = edited.secrets.into_iter().map(|(path, content)| (path, content.map(Bytes::from)));
@@ -174,11 +173,10 @@ impl Storages {
             }
             match self.node.store.transact(transaction).await {
                 Ok(_) => return Ok((edited.warnings, earlier)),
-                Err(error) if error.is_conflict() => {}
+                Err(error) if error.is_conflict() && contention.retry().await => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(Error::StorageConfigChanged)
     }
 }
 

@@ -1,5 +1,6 @@
 //! `/cluster/options`: the keys of datacenter.cfg.
 
+use quorate_client::Contention;
 use quorate_formats::{
     datacenter,
     paths::DATACENTER_CFG,
@@ -10,7 +11,6 @@ use quorate_formats::{
     },
 };
 use quorate_proto::config::v1::{GetRequest, PutRequest, config_service_client::ConfigServiceClient};
-use quorate_types::Reason;
 use serde_json::Value;
 use tonic::Code;
 
@@ -30,8 +30,6 @@ const OBJECTS: [&str; 11] = [
     "user-tag-access",
     "webauthn",
 ];
-/// Attempts of a change while others write the file.
-const ATTEMPTS: usize = 16;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -85,7 +83,8 @@ async fn set(c: Context) -> Result<Value> {
     if !mistakes.is_empty() {
         return Err(Error::params(mistakes));
     }
-    for _ in 0..ATTEMPTS {
+    let mut contention = Contention::default();
+    loop {
         let (text, version) = read(&c, true).await?;
         let mut file = KeyValueFile::parse(&text);
         for (key, value) in &settings {
@@ -97,14 +96,11 @@ async fn set(c: Context) -> Result<Value> {
             expected_version: Some(version),
             ..Default::default()
         };
-        match ConfigServiceClient::new(c.local()).put(request).await.map_err(Error::from) {
-            Err(error)
-                if matches!(
-                    error.reason(),
-                    Some(Reason::VersionMismatch | Reason::AlreadyExists | Reason::NotFound)
-                ) => {}
-            written => return written.map(|_| Value::Null),
+        match ConfigServiceClient::new(c.local()).put(request).await.map_err(quorate_client::Error::from) {
+            Err(error) if error.is_conflict() && contention.retry().await => {}
+            written => {
+                return Ok(written.map(|_| Value::Null).map_err(quorate_client::Error::into_status)?);
+            }
         }
     }
-    Err(Error::failed("datacenter.cfg keeps changing - got timeout"))
 }
