@@ -87,6 +87,11 @@ fn all_connections_to_an_address_are_reset_and_no_others() {
     for (address, other) in ADDRESSES.into_iter().zip(["127.0.0.1", "::1"]) {
         let address = passive(address);
         address.assign(Duration::from_secs(600)).unwrap();
+        // The kernel adds the local route of an IPv6 address in the background.
+        test_support::wait::blocking("the address has its local route", Duration::from_secs(10), || {
+            let routes = ip("route show table all");
+            if routes.contains(&format!("local {} ", address.ip)) { Ok(()) } else { Err(routes) }
+        });
         // The list of this many connections needs several datagrams.
         let connections: Vec<_> = (0..200).map(|_| connect(address.ip)).collect();
         let other = connect(other.parse().unwrap());
