@@ -75,7 +75,7 @@ async fn options_reach_qemu_and_survive_backup_snapshot_and_live_migration() {
     let options = "set 100 --delete unused0 --memory 64 --balloon 32 --sockets 2 --numa 1 --vcpus 1 --affinity 0 \
         --cpu custom-lab,flags=-aes --ostype win11 --machine q35 --vga std --boot order=virtio0 \
         --net0 virtio,bridge=vmbr0,queues=2 --scsihw virtio-scsi-single \
-        --scsi0 local:0.004,format=qcow2,cache=writethrough,iothread=1,ssd=1,discard=on,serial=a%2Cb,mbps_wr=1 \
+        --scsi0 local:0.004,format=qcow2,cache=writethrough,iothread=1,ssd=1,serial=a%2Cb,mbps_wr=1 \
         --virtio1 local:0.004,format=qcow2,iothread=1,iops=500 --smbios1 base64=1,serial=YSxi";
     qm_line(node, options).await;
     assert!(setting(node, "100", "net0").await.starts_with("virtio=02:AA:"));

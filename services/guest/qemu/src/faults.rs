@@ -18,6 +18,10 @@ pub(crate) enum Fault {
     /// QEMU aborts when the NBD client of a disk with an I/O thread disconnects. Backups and migrations export disks over NBD.
     /// See [`crate::withheld`].
     ExportWithIothreadAborts,
+    /// A discard frees a cluster of a qcow2 image that a pending write is about to use, so that two parts of the disk come to
+    /// share it (commits b8bfb1478d61 and 1d47eb6898). A write of zeroes beside that write is enough, because QEMU widens it
+    /// to a discard of the whole cluster. See [`crate::withheld`].
+    DiscardCorruptsQcow2,
 }
 
 impl Fault {
@@ -28,6 +32,7 @@ impl Fault {
             Self::MirrorMissesEarlyWrites => ([8, 1, 0], &[[10, 0, 9], [10, 2, 2]]),
             Self::DrainDuringTrimDeadlocks => ([7, 0, 0], &[[10, 0, 10], [11, 0, 1]]),
             Self::ExportWithIothreadAborts => ([0, 0, 0], &[[9, 0, 0]]),
+            Self::DiscardCorruptsQcow2 => ([0, 0, 0], &[[10, 0, 11], [10, 2, 4], [11, 0, 2]]),
         }
     }
 
@@ -50,19 +55,24 @@ mod tests {
 
     #[test]
     fn a_fix_counts_in_its_own_series_and_after_the_last_one() {
-        let table: [(&str, &[Fault]); 9] = [
-            ("7.2.22", &[DrainDuringTrimDeadlocks, ExportWithIothreadAborts]),
-            ("10.0.2", &[MirrorMissesEarlyWrites, DrainDuringTrimDeadlocks]),
-            ("10.0.9", &[DrainDuringTrimDeadlocks]),
-            ("10.0.10", &[]),
-            ("10.1.3", &[MirrorMissesEarlyWrites, DrainDuringTrimDeadlocks]),
-            ("11.0.0", &[DrainDuringTrimDeadlocks]),
-            ("11.0.1", &[]),
+        let (mirror, trim) = (MirrorMissesEarlyWrites, DrainDuringTrimDeadlocks);
+        let (iothread, discard) = (ExportWithIothreadAborts, DiscardCorruptsQcow2);
+        let all = [mirror, trim, iothread, discard];
+        let table: [(&str, &[Fault]); 12] = [
+            ("7.2.22", &[trim, iothread, discard]),
+            ("10.0.2", &[mirror, trim, discard]),
+            ("10.0.9", &[trim, discard]),
+            ("10.0.10", &[discard]),
+            ("10.0.11", &[]),
+            ("10.1.3", &[mirror, trim, discard]),
+            ("10.2.4", &[trim]),
+            ("11.0.0", &[trim, discard]),
+            ("11.0.1", &[discard]),
+            ("11.0.2", &[]),
             ("11.1.0", &[]),
-            ("10.0", &[MirrorMissesEarlyWrites, DrainDuringTrimDeadlocks, ExportWithIothreadAborts]),
+            ("10.0", &all),
         ];
         for (version, expected) in table {
-            let all = [MirrorMissesEarlyWrites, DrainDuringTrimDeadlocks, ExportWithIothreadAborts];
             let found: Vec<Fault> = all.into_iter().filter(|fault| fault.affects(version)).collect();
             assert_eq!(found, expected, "{version}");
         }

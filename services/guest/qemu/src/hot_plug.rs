@@ -74,7 +74,7 @@ pub async fn addition(
         context.host.bridge_mtus =
             bridges::check(vm.vmid, &context.nics, &settings::implemented(config)).await?;
     }
-    Ok(planned::addition(&super::withheld::limit(config).await, &context, key)?)
+    Ok(planned::addition(&super::withheld::limit_running(config, vm), &context, key)?)
 }
 
 /// A configuration with only this key.

@@ -18,7 +18,7 @@ use quorate_formats::guest::{VmConfig, VolumeId, drive, keys::KeyError, volume::
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::{aio, error::Error, faults::Fault, parts, vm::Vm};
+use crate::{aio, error::Error, faults::Fault, parts, vm::Vm, withheld};
 
 // These names must not change: a later guestd finds leftovers by them.
 const JOB: &str = "move-disk";
@@ -272,7 +272,9 @@ async fn reopen(
     nodes: &BTreeSet<&str>,
 ) -> Result<(), Error> {
     let key = placeholder.rsplit('-').next().unwrap_or_default();
-    let drive = drive::drives(config)?.into_iter().find(|drive| drive.slot.to_string() == key);
+    // The move may have changed the format, and with it the options that are safe.
+    let drives = drive::drives(&withheld::limit_running(config, vm))?;
+    let drive = drives.into_iter().find(|drive| drive.slot.to_string() == key);
     let Some((drive, volume)) = drive.as_ref().and_then(|drive| Some((drive, drive.volume()?))) else {
         return Err(KeyError::new(key, "the disk was removed during its move; stop the VM").into());
     };

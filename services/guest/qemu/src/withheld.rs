@@ -1,30 +1,31 @@
-//! Withholds the options of a drive with which the installed QEMU would crash or hang.
+//! Withholds the options of a drive with which the installed QEMU would crash, hang or corrupt an image.
 //!
 //! A guest cannot see an I/O thread, so its hardware is the same without one. An IDE or SATA disk without `discard` does not
-//! announce TRIM, so the guest sends none.
+//! announce TRIM, so the guest sends none. Other disks accept discards either way, and ignore them.
 
 use quorate_formats::{
     guest::{
         VmConfig,
-        drive::{Bus, Slot},
+        drive::{Bus, Drive, Slot},
+        volume::Format,
     },
     settings::{Finding, Support},
     syntax::property,
 };
 
-use crate::{faults::Fault, host};
+use crate::{faults::Fault, host, vm::Vm};
 
 /// An option that triggers a fault.
 struct Trigger {
     fault: Fault,
     option: &'static str,
-    is_set: fn(Bus, &str) -> bool,
+    is_set: fn(&Drive, &str) -> bool,
     /// The value that turns it off.
     off: &'static str,
     reason: &'static str,
 }
 
-static TRIGGERS: [Trigger; 2] = [
+static TRIGGERS: [Trigger; 3] = [
     Trigger {
         fault: Fault::ExportWithIothreadAborts,
         option: "iothread",
@@ -33,9 +34,21 @@ static TRIGGERS: [Trigger; 2] = [
         reason: "'iothread' is ignored: before version 9.0, QEMU can crash with it in a backup or migration",
     },
     Trigger {
+        fault: Fault::DiscardCorruptsQcow2,
+        option: "discard",
+        // The overlay of a transient drive is a qcow2 image.
+        is_set: |drive, value| {
+            let is_qcow2 = drive.volume().is_some_and(|volume| volume.format() == Format::Qcow2);
+            (is_qcow2 || drive.is_transient()) && value == "on"
+        },
+        off: "ignore",
+        reason: "'discard' is ignored: this QEMU can corrupt a qcow2 image with it; use a raw image, or install \
+                 QEMU 10.0.11, 11.0.2 or a later release of those series",
+    },
+    Trigger {
         fault: Fault::DrainDuringTrimDeadlocks,
         option: "discard",
-        is_set: |bus, value| matches!(bus, Bus::Ide | Bus::Sata) && value == "on",
+        is_set: |drive, value| matches!(drive.slot.bus, Bus::Ide | Bus::Sata) && value == "on",
         off: "ignore",
         reason: "'discard' is ignored: this QEMU can hang when a guest trims an IDE or SATA disk; use SCSI, or install \
                  QEMU 10.0.10, 11.0.1 or a later release of those series",
@@ -46,10 +59,9 @@ static TRIGGERS: [Trigger; 2] = [
 fn of_version<'a>(config: &'a VmConfig, version: &str) -> Vec<(&'a str, &'static Trigger)> {
     let mut found = Vec::new();
     for (key, value) in config.values() {
-        let Some(slot) = Slot::of(key) else { continue };
+        let Some(drive) = Slot::of(key).and_then(|slot| Drive::parse(slot, value).ok()) else { continue };
         for trigger in &TRIGGERS {
-            let is_set =
-                property::find(value, trigger.option).is_some_and(|it| (trigger.is_set)(slot.bus, it));
+            let is_set = drive.options.get(trigger.option).is_some_and(|it| (trigger.is_set)(&drive, it));
             if is_set && trigger.fault.affects(version) {
                 found.push((key, trigger));
             }
@@ -73,10 +85,19 @@ pub async fn can_trim_hang() -> bool {
     host::qemu_version().await.is_some_and(|version| Fault::DrainDuringTrimDeadlocks.affects(&version))
 }
 
-/// The configuration from which to build a command line or a hot-plugged drive.
+/// The configuration from which to build a command line.
 pub(crate) async fn limit(config: &VmConfig) -> VmConfig {
+    without(config, withheld(config).await)
+}
+
+/// The same for the QEMU that runs a VM, which can be older than the installed one.
+pub(crate) fn limit_running(config: &VmConfig, vm: &Vm) -> VmConfig {
+    without(config, of_version(config, vm.qmp.version()))
+}
+
+fn without(config: &VmConfig, options: Vec<(&str, &Trigger)>) -> VmConfig {
     let mut limited = config.clone();
-    for (key, trigger) in withheld(config).await {
+    for (key, trigger) in options {
         let off = property::replace_values(limited.get(key).unwrap_or_default(), |part| {
             (part.key == Some(trigger.option)).then(|| trigger.off.to_owned())
         });
@@ -101,12 +122,17 @@ mod tests {
         config.set("ide0", "local:100/vm-100-disk-0.raw,discard=ignore");
         config.set("sata0", "local:100/vm-100-disk-1.raw,discard=on");
         config.set("scsi0", "local:100/vm-100-disk-2.raw,discard=on,iothread=1");
+        config.set("scsi1", "local:100/vm-100-disk-3.qcow2,discard=on");
+        config.set("scsi2", "local:100/vm-100-disk-4.raw,discard=on,snapshot=1");
+        config.set("scsi3", "local:100/vm-100-disk-5.qcow2");
         let options = |version| -> Vec<_> {
             of_version(&config, version).into_iter().map(|(key, trigger)| (key, trigger.option)).collect()
         };
 
-        assert_eq!(options("7.2.22"), [("sata0", "discard"), ("scsi0", "iothread")]);
-        assert_eq!(options("10.0.2"), [("sata0", "discard")]);
-        assert_eq!(options("10.0.10"), []);
+        let [sata, qcow2, overlay] = ["sata0", "scsi1", "scsi2"].map(|key| (key, "discard"));
+        assert_eq!(options("7.2.22"), [sata, ("scsi0", "iothread"), qcow2, overlay]);
+        assert_eq!(options("10.0.2"), [sata, qcow2, overlay]);
+        assert_eq!(options("10.0.10"), [qcow2, overlay]);
+        assert_eq!(options("10.0.11"), []);
     }
 }

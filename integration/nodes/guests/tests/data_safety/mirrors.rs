@@ -84,3 +84,29 @@ async fn a_move_and_a_migration_keep_the_writes_to_new_clusters() {
     ok(source, "qm migrate 101 hp2 --online --with-local-disks").await;
     assert_complete(target, "101", count, &scratch).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_qcow2_image_is_opened_for_discards_by_a_qemu_that_corrupts_it() {
+    if !has_qemu() {
+        return;
+    }
+    let fixture = Fixture::new(1).await;
+    let node = fixture.lab.node(1);
+    let disk = "local:0.001,discard=on,format";
+    ok(node, &format!("qm create 100 {SMALL} --scsihw virtio-scsi-pci --scsi0 {disk}=qcow2 --scsi1 {disk}=raw --scsi2 {disk}=raw")).await;
+    let started = guest_tests::qm(node, &["start", "100"]).await;
+    assert!(started.ok, "{started:?}");
+    ok(node, "qm disk move 100 scsi1 local --format qcow2").await;
+    ok(node, &format!("qm set 100 --scsi3 {disk}=qcow2")).await;
+
+    let version = qmp(node, "100", "query-version", json!({})).await;
+    let version = ["major", "minor", "micro"].map(|part| version["qemu"][part].as_u64().unwrap());
+    let is_fixed = matches!(version, [10, 0, 11..] | [10, 2, 4..]) || version >= [11, 0, 2];
+    assert_eq!(started.err.contains("can corrupt a qcow2 image"), !is_fixed, "{started:?}");
+    let nodes = qmp(node, "100", "query-named-block-nodes", json!({ "flat": true })).await;
+    let unmaps = ["drive-scsi0", "drive-scsi1", "drive-scsi2", "drive-scsi3"].map(|name| {
+        let node = nodes.as_array().unwrap().iter().find(|node| node["node-name"] == name).unwrap();
+        node["detect_zeroes"] == "unmap"
+    });
+    assert_eq!(unmaps, [is_fixed, is_fixed, true, is_fixed]);
+}
