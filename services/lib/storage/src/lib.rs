@@ -50,7 +50,7 @@ pub use crate::{
     dir::{check_file, location::Location},
     error::Error,
     host::{ClusterLock, Host, LOCK_VALIDITY},
-    plugin::{Image, Name, Observer, Plugin, SnapshotAction, Space, Transfer, Usage},
+    plugin::{Image, Name, Observer, Plugin, Revision, SnapshotAction, Space, Transfer, Usage},
     rbd::client::cache_small_writes,
     source::Source,
 };

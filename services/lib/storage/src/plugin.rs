@@ -89,6 +89,12 @@ pub trait Plugin: Debug + Send + Sync {
         Err(Error::failed(volume, "its type of storage cannot hold a synchronous replica"))
     }
 
+    /// The volume's position relative to its snapshots, if a rollback can change its content without a write to its device.
+    /// It includes recent writes only after [`Datasets::settle`].
+    fn revision(&self, _volume: &VolumeId) -> Result<Option<Revision>, Error> {
+        Ok(None)
+    }
+
     /// Creates a volume of at least `bytes`, a multiple of 512. LVM, ZFS and RBD round the size up.
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error>;
 
@@ -152,6 +158,24 @@ pub trait Plugin: Debug + Send + Sync {
         }
         let path = self.locate(volume)?;
         File::open(&path).map_err(Error::file(path))
+    }
+}
+
+/// The position of a volume relative to its snapshots. See [`Plugin::revision`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Revision {
+    /// A number of its newest snapshot, which is greater for each later one; 0 without a snapshot.
+    pub snapshot: u64,
+    /// The space that it does not share with that snapshot.
+    pub written_bytes: u64,
+}
+
+impl Revision {
+    /// Whether the volume must have been rolled back since it was at `earlier`. Only a rollback or a new snapshot can bring
+    /// the written bytes back to zero.
+    #[must_use]
+    pub const fn is_rollback_of(self, earlier: Self) -> bool {
+        self.written_bytes == 0 && earlier.written_bytes > 0 && self.snapshot <= earlier.snapshot
     }
 }
 

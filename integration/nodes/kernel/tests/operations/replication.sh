@@ -349,6 +349,16 @@ synchronous() {
     run 2 106-0
     holds 1 $disk 1 1M
     holds 1 $disk 0 2M
+
+    # A rollback by hand writes nothing to the replica's device, and must be noticed all the same.
+    write 2 106 scsi0 5 3M
+    on 2 qm stop 106
+    until_true test -e "$nodes/hp1/var/lib/quorate/guestd/replication/106/sync/witness.json"
+    until_true zfs rollback "tank1/data/$disk@both"
+    holds 1 $disk 0 3M
+    on 2 qm start 106
+    run 2 106-0
+    holds 1 $disk 5 3M
     on 2 qm stop 106
     on 2 qm destroy 106
     same "$(names 1 106)$(names 2 106)" ""

@@ -18,6 +18,7 @@ use quorate_formats::guest::{
     VolumeId,
     state_disk::{self, TPM},
 };
+use quorate_storage::Revision;
 use quorate_types::Vmid;
 use replication_core::Record;
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,9 @@ const SECTOR_FIELDS: [usize; 2] = [6, 13];
 struct Witness {
     /// By the ID of the volume.
     volumes: BTreeMap<String, Reading>,
+    /// The newest snapshot and the written bytes of each volume that has a [`Revision`]. A device counts no rollback of ZFS.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    revisions: BTreeMap<String, (u64, u64)>,
 }
 
 /// What the kernel reports of a file or a device.
@@ -88,6 +92,15 @@ impl Reading {
     }
 }
 
+/// A new or deleted snapshot can hide a rollback, so any other change of the revision leaves the verdict open.
+fn judge_revision(then: Option<Revision>, now: Option<Revision>) -> Verdict {
+    match then.zip(now) {
+        _ if then == now => Verdict::Unchanged,
+        Some((then, now)) if now.is_rollback_of(then) => Verdict::Written,
+        _ => Verdict::Unknown,
+    }
+}
+
 /// `None` if the kernel keeps no statistics of the device. Some drivers count although `iostats` is off.
 fn changed_sectors(stat: &str, iostats: &str) -> Option<String> {
     let fields: Vec<&str> = stat.split_whitespace().collect();
@@ -102,17 +115,24 @@ async fn take(registry: &Registry, vmid: Vmid, ids: Vec<String>) {
         if local::stamp(registry, vmid).await?.is_none() {
             return Ok(());
         }
-        let mut volumes = BTreeMap::new();
+        let (mut volumes, mut revisions) = (BTreeMap::new(), BTreeMap::new());
         for id in ids {
             let volume: VolumeId = id.parse()?;
             let path = registry.storages.with_plugin(&volume, |plugin, volume| plugin.locate(volume)).await?;
             let storage = registry.storages.storage(volume.storage()).await?;
             volumes.insert(
-                id,
+                id.clone(),
                 storage.io_as(move || Reading::settled(&path).map_err(Error::file(&path))).await?,
             );
+            let settled = registry.storages.with_plugin(&volume, |plugin, volume| {
+                plugin.datasets().map(|datasets| datasets.settle(volume)).transpose()?;
+                plugin.revision(volume)
+            });
+            if let Some(revision) = settled.await? {
+                revisions.insert(id, (revision.snapshot, revision.written_bytes));
+            }
         }
-        local::write(registry, vmid, FILE, &Witness { volumes }).await
+        local::write(registry, vmid, FILE, &Witness { volumes, revisions }).await
     };
     if let Err(error) = taken.await {
         warn(vmid, &error, "cannot record the state of the replicated volumes");
@@ -147,14 +167,20 @@ pub(super) async fn remove(registry: &Registry, vmid: Vmid, _export: &ExportLock
 
 /// The verdict, and the volumes that it covers.
 async fn examine(registry: &Registry, vmid: Vmid) -> (Verdict, Vec<String>) {
-    let Ok(Some(Witness { volumes })) = local::read(registry, vmid, FILE).await else {
+    let Ok(Some(Witness { volumes, revisions })) = local::read(registry, vmid, FILE).await else {
         return (Verdict::Unknown, Vec::new());
     };
     let (mut verdict, ids) = (Verdict::Unchanged, volumes.keys().cloned().collect());
     for (id, reading) in volumes {
         let judged = async {
-            let storage = registry.storages.storage(id.parse::<VolumeId>()?.storage()).await?;
-            storage.io_as(move || Ok::<_, Error>(reading.judge())).await
+            let volume: VolumeId = id.parse()?;
+            let then =
+                revisions.get(&id).map(|&(snapshot, written_bytes)| Revision { snapshot, written_bytes });
+            let now =
+                registry.storages.with_plugin(&volume, |plugin, volume| plugin.revision(volume)).await?;
+            let by_revision = judge_revision(then, now);
+            let storage = registry.storages.storage(volume.storage()).await?;
+            storage.io_as(move || Ok::<_, Error>(reading.judge().max(by_revision))).await
         };
         verdict = verdict.max(judged.await.unwrap_or(Verdict::Unknown));
     }
@@ -245,10 +271,28 @@ mod tests {
     }
 
     #[test]
+    fn a_rollback_is_a_write_and_a_change_of_the_snapshots_proves_nothing() {
+        let at = |snapshot, written_bytes| Some(Revision { snapshot, written_bytes });
+        for (then, now, expected) in [
+            (None, None, Verdict::Unchanged),
+            (at(7, 512), at(7, 512), Verdict::Unchanged),
+            (at(7, 512), at(7, 0), Verdict::Written),
+            (at(7, 512), at(3, 0), Verdict::Written),
+            (at(7, 512), at(9, 0), Verdict::Unknown),
+            (at(7, 512), at(3, 1024), Verdict::Unknown),
+            (at(7, 0), at(3, 0), Verdict::Unknown),
+            (None, at(7, 0), Verdict::Unknown),
+        ] {
+            assert_eq!(judge_revision(then, now), expected, "{then:?} to {now:?}");
+        }
+    }
+
+    #[test]
     fn the_file_is_read_and_written_in_format_1() {
         let text = concat!(
             r#"{"format_version":1,"volumes":{"local:100/vm-100-disk-0.raw":"#,
-            r#"{"path":"/var/lib/vz/images/100/vm-100-disk-0.raw","instance":"12-34","changes":"56.000000078/512"}}}"#
+            r#"{"path":"/var/lib/vz/images/100/vm-100-disk-0.raw","instance":"12-34","changes":"56.000000078/512"}},"#,
+            r#""revisions":{"zfs:vm-100-disk-1":[7,512]}}"#
         );
         let witness: Witness = Format::V1.parse(FILE, text.as_bytes()).unwrap();
         assert_eq!(serde_json::to_string(&Format::V1.marked(&witness)).unwrap(), text);

@@ -28,7 +28,7 @@ use quorate_types::Vmid;
 
 use self::pool::{Dataset, Pool};
 use crate::{
-    Error, Host, Image, Name, Plugin, SnapshotAction, Space, Usage,
+    Error, Host, Image, Name, Plugin, Revision, SnapshotAction, Space, Usage,
     datasets::{Datasets, is_set_aside, is_transfer_snapshot},
     names::{self, BASE_SNAPSHOT},
     tool::Tool,
@@ -292,6 +292,11 @@ impl Plugin for Zfs {
     fn identity(&self, volume: &VolumeId) -> Result<String, Error> {
         let guid = self.pool.dataset_guid(&self.pool.qualified(names::of(volume, &FORMATS)?))?;
         guid.ok_or_else(|| Error::Missing(volume.to_string()))
+    }
+
+    fn revision(&self, volume: &VolumeId) -> Result<Option<Revision>, Error> {
+        let revision = self.pool.revision(&self.pool.qualified(names::of(volume, &FORMATS)?))?;
+        revision.map(Some).ok_or_else(|| Error::Missing(volume.to_string()))
     }
 
     fn check_free(&self, volume: &VolumeId) -> Result<(), Error> {

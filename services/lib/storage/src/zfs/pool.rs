@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    Error, Space,
+    Error, Revision, Space,
     tool::{self, Output, Tool},
 };
 
@@ -153,6 +153,22 @@ impl Pool {
     /// The GUID of the dataset with this full name.
     pub(super) fn dataset_guid(&self, name: &str) -> Result<Option<String>, Error> {
         Ok(self.list(&["-o", "guid"], name)?.map(|text| text.trim().to_owned()))
+    }
+
+    /// The revision of the zvol with this full name.
+    pub(super) fn revision(&self, name: &str) -> Result<Option<Revision>, Error> {
+        let options = ["-d", "1", "-t", "volume,snapshot", "-o", "type,createtxg,written"];
+        let Some(text) = self.list(&options, name)? else { return Ok(None) };
+        let mut revision = Revision { snapshot: 0, written_bytes: 0 };
+        for line in text.lines() {
+            let number = |text: &str| text.parse::<u64>().map_err(|_| self.invalid_output());
+            match line.split('\t').collect::<Vec<_>>()[..] {
+                ["snapshot", created, _] => revision.snapshot = revision.snapshot.max(number(created)?),
+                ["volume", _, written] => revision.written_bytes = number(written)?,
+                _ => return Err(self.invalid_output()),
+            }
+        }
+        Ok(Some(revision))
     }
 
     /// The names of a dataset's snapshots, oldest first.
