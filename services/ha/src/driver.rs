@@ -39,7 +39,7 @@ use crate::{
     metrics::HaMetrics,
     mirror::Snapshot,
     processes::{Guest, Processes},
-    shutdown::{ANNOUNCE_TIMEOUT, Intent, Shutdown},
+    shutdown::{ANNOUNCE_TIMEOUT, Intent, Shutdown, StopSignal},
     store::Store,
     voters::LeaseVoters,
     watchdog,
@@ -67,6 +67,7 @@ pub(crate) struct Inputs {
 pub(crate) async fn run(
     inputs: Inputs,
     stop: CancellationToken,
+    signal: StopSignal,
     drained: CancellationToken,
 ) -> std::io::Result<()> {
     // A connection is served by the runtime that creates it.
@@ -79,7 +80,8 @@ pub(crate) async fn run(
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let previous = LeaseFile::new(&inputs.root).read()?;
         runtime.block_on(
-            drained.run_until_cancelled(async { Driver::new(inputs, main, previous).run(stop).await }),
+            drained
+                .run_until_cancelled(async { Driver::new(inputs, main, previous).run(stop, signal).await }),
         );
         drained.cancel();
         Ok(())
@@ -180,7 +182,7 @@ impl Driver {
         }
     }
 
-    async fn run(mut self, stop: CancellationToken) {
+    async fn run(mut self, stop: CancellationToken, signal: StopSignal) {
         let mut stop_deadline: Option<Moment> = None;
         // Renewals and commands continue while the policy is looked up, and while the guests migrate.
         let (intent_sender, mut intents) = watch::channel(Intent::default());
@@ -194,11 +196,11 @@ impl Driver {
             intent: intent_sender,
             inherited_lease: if is_stopping { self.agent.lease().left(since_boot()) } else { Duration::ZERO },
         };
-        let mut policy = self.main.runtime.spawn(shutdown.run(stop));
+        let mut policy = self.main.runtime.spawn(shutdown.run(stop, signal));
         // A round before the policy's decision would shorten a predecessor's extended lease, and restart the guests that it has stopped.
         if is_stopping && intents.clone().wait_for(|intent| intent.leaving).await.is_err() {
             let Ok((mode, timeout)) = (&mut policy).await else { return };
-            stop_deadline = Some(self.begin_stop(mode, timeout));
+            stop_deadline = Some(self.begin_stop(mode, timeout, *intents.borrow()));
         }
         loop {
             // Without quorum the agent never drains, and the guests without HA are waiting for their turn.
@@ -238,15 +240,16 @@ impl Driver {
                 () = tokio::time::sleep(deadline.saturating_sub(since_boot())) => {}
                 policy = &mut policy, if stop_deadline.is_none() => {
                     let Ok((mode, timeout)) = policy else { return };
-                    stop_deadline = Some(self.begin_stop(mode, timeout));
+                    stop_deadline = Some(self.begin_stop(mode, timeout, *intents.borrow()));
                 }
             }
         }
     }
 
     /// Enters the agent's final mode, and returns the deadline of the stop.
-    fn begin_stop(&mut self, mode: Mode, timeout: Duration) -> Moment {
-        tracing::info!(?mode, "stopping");
+    fn begin_stop(&mut self, mode: Mode, timeout: Duration, intent: Intent) -> Moment {
+        tracing::info!(?mode, intent.has_successor, "stopping");
+        self.agent.set_has_successor(intent.has_successor);
         self.agent.set_mode(mode);
         since_boot() + timeout
     }

@@ -7,6 +7,7 @@ use ha_core::{
     agent::{Fencing, REPLICA_REMEDY},
     model::Inventory,
     status::{Mode, MountProtection, State},
+    times::RESTART,
 };
 use quorate_formats::{
     guest::{VmConfig, container::Mount},
@@ -174,14 +175,16 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
     let protection = agent
         .and_then(|agent| agent.protection.iter().find(|(_, vmids)| vmids.contains(&sid.vmid())))
         .map(|(protection, _)| *protection);
-    let is_armed = files.disarm().is_none() && agent.is_some_and(|agent| agent.mode != Mode::Restart);
+    // The lease for a restart is shorter.
+    let is_stopped = agent.is_some_and(|agent| agent.mode == Mode::Restart && agent.lifetime() >= RESTART);
+    let is_armed = files.disarm().is_none() && agent.is_some() && !is_stopped;
     let unlocked = snapshot.inventory.unlocked_disk(sid.vmid()).filter(|_| is_armed);
     let (fencing, cause) = match agent.filter(|_| runs) {
         Some(agent) if agent.guarded.contains(&sid) || agent.is_unfenced(sid) => {
             found.map_or(("suspend", String::new()), |(cause, _)| ("kill", cause.clone()))
         }
         Some(agent) if agent.exempt.contains(&sid) => {
-            let other = if agent.mode == Mode::Restart {
+            let other = if is_stopped {
                 "had is stopped on its node".to_owned()
             } else if let Some(key) = unlocked {
                 format!("a failover could damage its disks: {key} has no lock between hosts{WATCHDOG_REMEDY}")

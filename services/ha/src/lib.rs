@@ -72,7 +72,7 @@ pub const NAME: &str = "had";
 const SERVICE: &str = "quorate.ha.v1.HaService";
 
 /// Environment variable with which a service manager repeats the shutdown step of a `had` that is dead while the host shuts
-/// down. If it is `1`, the daemon starts as if it had received SIGTERM.
+/// down. If it is `1`, the daemon starts as if it had been stopped.
 const STOPPING: &str = "QUORATE_STOPPING";
 
 /// Entry point of the `had` program.
@@ -85,6 +85,7 @@ pub fn main() -> std::process::ExitCode {
 /// # Errors
 /// [`Failure::Run`] if the socket cannot be bound, the watchdog cannot be opened, or a task exits early.
 pub async fn run(daemon: Daemon) -> Result<(), Failure> {
+    let signal = shutdown::StopSignal::listen()?;
     if std::env::var_os(STOPPING).is_some_and(|value| value == "1") {
         tracing::warn!("repeating the shutdown of a previous had");
         daemon.shutdown.cancel();
@@ -179,6 +180,6 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("processes", processes::run(root, process_sender, drained.clone()));
     tasks.spawn("planner", planner.run(drained.clone()));
     tasks.spawn("mover", mover.run(drained.clone()));
-    tasks.spawn("driver", driver::run(inputs, daemon.shutdown.clone(), drained));
+    tasks.spawn("driver", driver::run(inputs, daemon.shutdown.clone(), signal, drained));
     Ok(tasks.run().await?)
 }

@@ -1,6 +1,7 @@
 //! The shutdown policy: what happens to this node's HA guests when the daemon stops.
 //!
-//! If only the daemon stops, as in an upgrade, the guests keep running under an extended lease. If the host shuts down,
+//! If only the daemon ends, the guests keep running: under an extended lease if it [restarts](StopSignal), as in an upgrade, and
+//! without a deadline if it is stopped. If the host shuts down,
 //! `ha: shutdown_policy=` in datacenter.cfg decides whether they migrate, or stop and are recovered elsewhere or wait.
 //! The lease is then extended to cover their shutdown, because the other hosts may be going down too and take quorum with them.
 //! If the daemon has died or dies meanwhile, its service manager runs it again, only for this step.
@@ -20,7 +21,11 @@ use quorate_formats::{
     datacenter::{DatacenterConfig, ShutdownPolicy},
     paths,
 };
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    sync::watch,
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{cluster::Cluster, executor::shutdown_timeout, mirror::Snapshot, store::Store};
@@ -35,11 +40,29 @@ const CONFIGS_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Interval for polling guestd's hold and the requests for a longer lease.
 const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Distinguishes a restart of the daemon from a stop that is meant to last.
+///
+/// Both service managers start had again after SIGTERM, and stop it with SIGINT. Source: `RestartKillSignal=` in systemd.kill(5).
+pub(crate) struct StopSignal(Signal);
+
+impl StopSignal {
+    pub(crate) fn listen() -> std::io::Result<Self> {
+        signal(SignalKind::terminate()).map(Self)
+    }
+
+    /// Call it once the daemon is stopping. All listeners get a signal at the same time, so this does not wait for it.
+    async fn is_restart(&mut self) -> bool {
+        timeout(Duration::ZERO, self.0.recv()).await.is_ok()
+    }
+}
+
 /// What the policy requires of the agent before its final mode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Intent {
     /// A cluster shutdown is in progress: the agent executes no commands, and the manager leaves its guests alone.
     pub(crate) is_held: bool,
+    /// The daemon restarts: see [`ha_core::Agent::set_has_successor`].
+    pub(crate) has_successor: bool,
     /// The guests are to migrate.
     pub(crate) leaving: bool,
     /// The shortest lifetime of the lease.
@@ -61,7 +84,7 @@ pub(crate) struct Shutdown {
 impl Shutdown {
     /// Follows the hold of a cluster shutdown and the requests for a longer lease until `stop`, and then returns the result of
     /// [`Self::prepare`].
-    pub(crate) async fn run(self, stop: CancellationToken) -> (Mode, Duration) {
+    pub(crate) async fn run(self, stop: CancellationToken, mut signal: StopSignal) -> (Mode, Duration) {
         // The result of the last successful read, and its time. It applies while reads fail.
         let mut last = (Duration::ZERO, tokio::time::Instant::now());
         while !stop.is_cancelled() {
@@ -76,10 +99,13 @@ impl Shutdown {
                     last.0.saturating_sub(last.1.elapsed())
                 }
             };
-            let new = Intent { is_held, leaving: false, lease_min };
+            let new = Intent { is_held, lease_min, ..Intent::default() };
             self.intent.send_if_modified(|intent| std::mem::replace(intent, new) != new);
             stop.run_until_cancelled(tick(HOLD_INTERVAL)).await;
         }
+        // A hold exempts the guests for as long as it lasts.
+        let has_successor = signal.is_restart().await && !host_power::is_held(&self.root);
+        self.intent.send_modify(|intent| intent.has_successor = has_successor);
         self.prepare().await
     }
 

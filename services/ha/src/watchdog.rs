@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use ha_core::LocalLease;
 use quorate_daemon::{
     Daemon, Root,
     node::{WatchdogChoice, WatchdogDevice},
@@ -29,6 +30,8 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
+
+use crate::lease_file::LeaseFile;
 
 /// The feeder's program.
 const GUARD: &str = "quorate-guard";
@@ -189,8 +192,11 @@ impl Watchdog {
             }
             feeder = new;
         }
-        // The package was replaced. The next had starts a feeder of its own release.
-        if installed.is_some_and(|installed| installed.is_replaced()) {
+        // The package was replaced, so the next had starts a feeder of its own release. The old one stays if a takeover relies on it.
+        let is_unneeded = |lease: LocalLease| lease.guarded.is_subset(&(&lease.exempt | &lease.unwatched));
+        if installed.is_some_and(|installed| installed.is_replaced())
+            && LeaseFile::new(&self.root).read().is_ok_and(is_unneeded)
+        {
             feeder.release().await;
         }
         Ok(())

@@ -231,8 +231,10 @@ impl Daemon {
 
     fn terminate(&self, child: &Child) {
         let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) else { return };
-        if let Err(error) = kill(Pid::from_raw(pid), Signal::SIGTERM) {
-            tracing::warn!(daemon = self.name, %error, "cannot send SIGTERM");
+        // had takes SIGTERM for a restart. Source: `KillSignal` of quorate-had.service.
+        let signal = if self.name == "had" { Signal::SIGINT } else { Signal::SIGTERM };
+        if let Err(error) = kill(Pid::from_raw(pid), signal) {
+            tracing::warn!(daemon = self.name, %error, "cannot send {signal}");
         }
     }
 

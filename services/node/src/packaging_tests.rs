@@ -35,6 +35,15 @@ fn guestd_survives_an_oom_kill_and_stops_between_had_and_lxcfs() {
 }
 
 #[test]
+fn had_gets_sigterm_only_if_it_is_started_again() {
+    for (key, value) in [("KillSignal", "SIGINT"), ("RestartKillSignal", "SIGTERM"), ("Restart", "always")] {
+        assert!(has("had", key, value), "{key}");
+    }
+    let postinst = read("debian/postinst");
+    assert!(postinst.contains("try-restart $others") && !postinst.contains("invoke stop"));
+}
+
+#[test]
 fn had_can_load_and_open_softdog_and_see_that_it_runs_on_a_host() {
     let unit = read("systemd/quorate-had.service");
     for key in [

@@ -40,11 +40,15 @@ fn signal(node: &Node, daemon: &str, signal: Signal) {
     kill(Pid::from_raw(node.pid(daemon).expect("it runs")), signal).expect("it runs");
 }
 
-/// Ends a daemon, and keeps the supervisor from restarting it until [`restart`].
+/// Stops a daemon as the supervisor does, and keeps that from restarting it until [`restart`].
 pub(crate) async fn stop(node: &Node, daemon: &str) {
+    end(node, daemon, if daemon == "had" { Signal::SIGINT } else { Signal::SIGTERM }).await;
+}
+
+async fn end(node: &Node, daemon: &str, by: Signal) {
     let stat = format!("/proc/{}/stat", node.pid(daemon).expect("it runs"));
     signal(node, "quorate-node", Signal::SIGSTOP);
-    signal(node, daemon, Signal::SIGTERM);
+    signal(node, daemon, by);
     wait::until("the daemon has exited", async || {
         fs::read_to_string(&stat).ok().filter(|it| !it.contains(") Z ")).map_or(Ok(()), Err)
     })
@@ -178,6 +182,66 @@ async fn neither_a_stopped_had_nor_a_loss_of_quorum_while_disarmed_interrupts_a_
     lab.settled(&lab.all()).await;
     shows(other, &["vm:100 (hp3, started)"]).await;
     assert_eq!(pid(node, "100").await, qemu);
+}
+
+/// Ends had as a restart does, and returns the lease that it leaves. Its successor waits for [`restart`].
+async fn begin_restart(node: &Node) -> LocalLease {
+    prints(node, &format!("cfg get nodes/{}/lrm_status", node.name()), r#""guarded":["vm:100"]"#).await;
+    end(node, "had", Signal::SIGTERM).await;
+    let lease = lease(node);
+    assert!(lease.exempt.is_empty() && lease.left(since_boot()) > Duration::from_secs(60), "{lease:?}");
+    lease
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_of_the_daemons_neither_exempts_nor_interrupts_a_guest() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = cluster_with_shared_storage(SHARED).await;
+    let (other, node) = (lab.node(1), lab.node(3));
+    let qemu = protect(node).await;
+
+    begin_restart(node).await;
+    for daemon in ["configd", "quorumd", "membershipd"] {
+        stop(node, daemon).await;
+    }
+    let end = since_boot() + Duration::from_secs(15);
+    wait::until("the usual lease and its margin have passed", async || {
+        assert!(can_run(node, "100"), "VM 100 is fenced: {:?}", lease(node));
+        (since_boot() > end).then_some(()).ok_or("not yet")
+    })
+    .await;
+    shows(other, &["vm:100 (hp3, freeze)"]).await;
+    restart(node);
+    shows(other, &["vm:100 (hp3, started)"]).await;
+    counted(node, "100", 3).await;
+    assert_eq!(pid(node, "100").await, qemu);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the lease of a restart"]
+async fn long_the_guest_of_a_node_that_dies_while_had_restarts_is_recovered() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = cluster_with_shared_storage(SHARED).await;
+    let (other, node) = (lab.node(1), lab.node(3));
+    protect(node).await;
+
+    let end = begin_restart(node).await.until;
+    node.kill(None).await.expect("the node runs");
+    let runs = || [1, 2].into_iter().any(|number| can_run(lab.node(number), "100"));
+    loop {
+        let (is_recovered, left) = (runs(), end.saturating_sub(since_boot()));
+        if left.is_zero() {
+            break;
+        }
+        assert!(!is_recovered, "VM 100 was recovered {left:?} early");
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    wait::until("VM 100 is recovered", async || runs().then_some(()).ok_or("it does not run")).await;
+    shows(other, &[", started)"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

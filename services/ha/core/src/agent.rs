@@ -89,6 +89,8 @@ pub struct Agent {
     /// See [`next_renewal`].
     clock_offset: Option<Duration>,
     mode: Mode,
+    /// See [`Agent::set_has_successor`].
+    has_successor: bool,
     /// The guests are to migrate before the host shuts down.
     leaving: bool,
     /// The lease as published to the guards.
@@ -145,6 +147,7 @@ impl Agent {
             deferral: Deferral::default(),
             clock_offset: None,
             mode: Mode::Active,
+            has_successor: false,
             leaving: false,
             is_minority: lease.overridden,
             listed: lease.guarded.clone(),
@@ -255,6 +258,12 @@ impl Agent {
     /// Sets the mode, which the next renewal announces to the manager.
     pub fn set_mode(&mut self, mode: Mode) {
         self.mode = mode;
+    }
+
+    /// Sets whether another agent follows this one at once, as in an upgrade. [`Mode::Restart`] then extends the lease instead of
+    /// exempting the guests, so that they are still recovered if the node dies in between.
+    pub fn set_has_successor(&mut self, has_successor: bool) {
+        self.has_successor = has_successor;
     }
 
     /// Asks the manager to move this node's guests away: see [`crate::shutdown`]. The next renewal announces it.
@@ -417,7 +426,7 @@ impl Agent {
         }
     }
 
-    /// Whether the daemon may exit: the guests are stopped or exempt, and the manager has been notified.
+    /// Whether the daemon may exit: the guests are stopped, exempt or have a longer lease, and the manager has been notified.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         if self.last.is_none() && self.pending_renewal.is_none() && self.lease.guarded.is_empty() {

@@ -17,6 +17,8 @@ pub use quorate_formats::ha::local_lease::{LEASE_MAX, Moment, RESTART};
 pub const LEASE: Duration = quorate_formats::ha::local_lease::LEASE_MIN;
 /// The lease of a guest that an expiry would kill, unless datacenter.cfg sets a lease. It outlasts the restart of a switch port.
 pub const DEFERRED_LEASE: Duration = Duration::from_secs(60);
+/// The time that a restart of the agent adds to the lease. An upgrade restarts the ring and the config store too, in a few seconds.
+pub const RESTART_EXTENSION: Duration = Duration::from_secs(120);
 /// Interval between lease renewals.
 pub const RENEW: Duration = Duration::from_secs(2);
 /// See [`renewal_sync_timeout`].

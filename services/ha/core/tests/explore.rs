@@ -39,9 +39,16 @@ fn a_strict_rule_always_holds_and_the_others_hold_again_after_the_faults() {
 }
 
 #[test]
-fn a_node_without_quorum_after_an_upgrade_keeps_its_guest() {
+fn a_node_without_quorum_after_a_stop_of_its_agent_keeps_its_guest() {
     for seed in 1..=3 {
-        assert_eq!(World::new(seed, None).run_isolated_upgrade(), Ok(()), "seed {seed}");
+        assert_eq!(World::new(seed, None).run_isolated_stop(), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn the_guest_of_a_node_that_is_lost_while_its_agent_restarts_is_recovered() {
+    for seed in 1..=3 {
+        assert_eq!(World::new(seed, None).run_lost_restart(), Ok(()), "seed {seed}");
     }
 }
 

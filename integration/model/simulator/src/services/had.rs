@@ -269,6 +269,7 @@ async fn run_agent(node: Node) {
         if stop_deadline.is_none()
             && let Some(Ok((mode, timeout))) = policy.take()
         {
+            agent.set_has_successor(node.host(|host| host.boot.stop == Some(Stop::Upgrade)));
             agent.set_mode(mode);
             (stop_deadline, is_due) = (Some(now + timeout), true);
         }

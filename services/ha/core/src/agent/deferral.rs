@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::{Agent, Quorum};
 use crate::{
     sid::Sid,
-    status::{AgentStatus, MountProtection},
+    status::{AgentStatus, Mode, MountProtection},
     times::Moment,
 };
 
@@ -88,7 +88,11 @@ impl Agent {
 
     /// Restricts the local lease to a renewal that is about to be sent, and whose usual lease lasts until `end`.
     pub(super) fn restrict_deferral(&mut self, status: &AgentStatus, terms: &Terms, end: Moment) {
-        self.lease.deferred.retain(|sid| terms.deferred.contains(sid) || !status.guarded.contains(sid));
+        // A restart without quorum must not end a grace, which the longer lease of its renewal covers.
+        let is_covered = status.mode == Mode::Restart && self.lease.end() + self.lease.grace <= end;
+        self.lease
+            .deferred
+            .retain(|sid| is_covered || terms.deferred.contains(sid) || !status.guarded.contains(sid));
         self.lease.watched.retain(|sid| terms.watched.contains(sid));
         self.lease.unwatched.retain(|sid| !terms.watched.contains(sid));
         if !terms.deferred.is_empty() {

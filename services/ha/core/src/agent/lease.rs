@@ -23,7 +23,7 @@ use crate::{
     files::{Edit, Files},
     sid::Sid,
     status::{self, AgentState, AgentStatus, Mode},
-    times::{IDLE, Moment, RENEW, RESTART, RESUME_DELAY, START, next_renewal},
+    times::{IDLE, Moment, RENEW, RESTART, RESTART_EXTENSION, RESUME_DELAY, START, next_renewal},
 };
 
 /// How long renewals stay reduced after a full config store has rejected one.
@@ -111,9 +111,17 @@ impl Agent {
         self.last.is_some() && self.lease.left(now) > START
     }
 
+    /// Whether the agent leaves its guests without a deadline. A minority under an override does so for a restart too, because it
+    /// [cannot extend its lease](Agent::extended_lifetime).
+    fn stops_for_good(&self) -> bool {
+        let can_extend =
+            !self.extended_lifetime(Duration::ZERO, RESTART_EXTENSION, self.merge.quorum()).is_zero();
+        self.mode == Mode::Restart && !(self.has_successor && can_extend)
+    }
+
     /// The guests that keep running after the lease expires.
     fn exempt(&self, now: Moment, files: &Files, guests: &Guests) -> BTreeSet<Sid> {
-        let exempts_all = self.mode == Mode::Restart || files.disarm().is_some();
+        let exempts_all = self.stops_for_good() || files.disarm().is_some();
         let may_withdraw = self.may_withdraw(now);
         let is_exempt = |sid: &Sid| {
             exempts_all
@@ -137,7 +145,8 @@ impl Agent {
                 (AgentState::WaitForAgentLock, Duration::ZERO, IDLE)
             }
             // The length of this lease shows guestd that no agent renews it.
-            Mode::Restart => (AgentState::Active, RESTART, RENEW),
+            _ if self.stops_for_good() => (AgentState::Active, RESTART, RENEW),
+            Mode::Restart => (AgentState::Active, self.lifetime + RESTART_EXTENSION, RENEW),
             _ => (AgentState::Active, self.lifetime + self.extra_lifetime, RENEW),
         };
         let (fence_delay, _) = self.reset_delays();

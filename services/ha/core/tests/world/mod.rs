@@ -174,9 +174,9 @@ impl World {
         Ok(())
     }
 
-    /// `hp1` is upgraded and returns without quorum, with the slowest clock against the fastest. Its guest must stay there,
+    /// The agent of `hp1` is stopped and returns without quorum, with the slowest clock against the fastest. Its guest must stay there,
     /// also after the long lease has ended.
-    pub(crate) fn run_isolated_upgrade(mut self) -> Result<(), String> {
+    pub(crate) fn run_isolated_stop(mut self) -> Result<(), String> {
         self.rng.is_fault_free = true;
         for (node, rate) in self.nodes.iter_mut().zip([0.995, 1.005, 1.005]) {
             node.rate = rate;
@@ -192,6 +192,28 @@ impl World {
         self.pass(Duration::from_secs(30))?;
         match (during.as_str(), &self.runs(sid(100))[..]) {
             ("hp1", ["hp1"]) => Ok(()),
+            places => Err(format!("during and after the lease, vm:100 is on {places:?}")),
+        }
+    }
+
+    /// `hp1` is lost while its agent restarts, with the slowest clock against the fastest. Its guest must stay there during the
+    /// extension of the lease, and run elsewhere afterwards.
+    pub(crate) fn run_lost_restart(mut self) -> Result<(), String> {
+        self.rng.is_fault_free = true;
+        for (node, rate) in self.nodes.iter_mut().zip([0.995, 1.005, 1.005]) {
+            node.rate = rate;
+        }
+        self.pass(Duration::from_secs(20))?;
+        self.nodes[0].announce_restart(true);
+        self.pass(Duration::from_secs(3))?;
+        self.nodes[0].cut_until = Duration::MAX;
+        self.nodes[0].restart_agent(self.now);
+
+        self.pass(times::RESTART_EXTENSION)?;
+        let during = self.runs(sid(100)).join(" ");
+        self.pass(Duration::from_secs(30))?;
+        match (during.as_str(), &self.runs(sid(100))[..]) {
+            ("hp1", ["hp2" | "hp3"]) => Ok(()),
             places => Err(format!("during and after the lease, vm:100 is on {places:?}")),
         }
     }
@@ -238,7 +260,7 @@ impl World {
                 "its agent is killed"
             }
             6 => {
-                node.announce_restart(until);
+                node.announce_restart(!until.as_secs().is_multiple_of(3));
                 "its agent announces a restart"
             }
             _ => {

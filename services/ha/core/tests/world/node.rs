@@ -121,10 +121,10 @@ impl Node {
         self.events.retain(|(_, event)| !matches!(event, Event::Response(..) | Event::Leases(_)));
     }
 
-    /// The agent announces a planned restart.
-    pub(crate) fn announce_restart(&mut self, until: Duration) {
+    /// The agent announces a restart, or a stop that is meant to last.
+    pub(crate) fn announce_restart(&mut self, has_successor: bool) {
+        self.agent.set_has_successor(has_successor);
         self.agent.set_mode(Mode::Restart);
-        let _ = until;
     }
 
     pub(crate) fn is_starting(&self, sid: Sid) -> bool {

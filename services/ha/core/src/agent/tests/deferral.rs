@@ -168,3 +168,21 @@ fn a_guest_migrates_to_a_node_that_exempts_it() {
     files.write("nodes/hp2/lrm_status", r#"{"state":"active","exempt":["vm:100"]}"#);
     assert!(agent.round(101 * S, &files, &running(), 0).contains(&Output::Migrate(sid(), "hp2".into())));
 }
+
+#[test]
+fn a_restart_keeps_the_grace_without_quorum_and_the_watchdog_with_it() {
+    let (mut agent, mut files) = lab(20 * S);
+    let outputs = agent.round(101 * S, &files, &running(), 0);
+    renewed(&mut agent, &mut files, &outputs);
+    agent.set_has_successor(true);
+    agent.set_mode(Mode::Restart);
+
+    agent.round(102 * S, &files, &running(), 0);
+    assert_eq!(agent.handle_write_result(WriteResult::Unknown), []);
+    assert_eq!(agent.lease().verdict(sid(), 1, 102 * S), Verdict::Run(59 * S));
+
+    let outputs = agent.round(103 * S, &files, &running(), 0);
+    let lease = renewed(&mut agent, &mut files, &outputs);
+    assert_eq!((lease.verdict(sid(), 1, 103 * S), published(&files)), (Verdict::Run(130 * S), [130, 150]));
+    assert!(lease.watched.contains(&sid()));
+}

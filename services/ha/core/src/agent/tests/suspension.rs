@@ -152,6 +152,27 @@ fn an_exemption_begins_after_its_write_and_ends_before_the_write_that_withdraws_
 }
 
 #[test]
+fn a_restart_extends_the_lease_unless_a_merge_could_discard_the_extension() {
+    for (quorum, verdict, is_guarded) in [
+        (Quorum::Other, Verdict::Run(130 * S), true),
+        (Quorum::Overridden { may_be_stale: true }, Verdict::Exempt, false),
+    ] {
+        let mut host = Host::new();
+        host.agent.set_quorum(100 * S, quorum);
+        host.agent.set_has_successor(true);
+        host.agent.set_mode(Mode::Restart);
+        assert!(!host.agent.is_drained());
+        assert_eq!((host.renew(100), host.status().guarded.contains(&sid())), (verdict, is_guarded));
+        assert!(host.agent.is_drained());
+
+        host.restart();
+        assert_eq!(host.fail(100, WriteResult::Unknown), verdict, "the successor has no quorum yet");
+        host.renew(220);
+        assert_eq!(host.renew(222), Verdict::Run(LEASE));
+    }
+}
+
+#[test]
 fn a_status_that_finds_no_room_shrinks_to_what_is_stored() {
     let mut host = Host::new();
     host.renew(100);
