@@ -236,6 +236,25 @@ class TraceOfAMigration(Traced, unittest.TestCase):
 class TraceOverMutualTls(unittest.TestCase):
     """Commands without a node, and a collector that requires a client certificate."""
 
+    def test_a_trusted_collector_may_have_a_certificate_that_is_marked_as_a_ca(self):
+        directory = self.enterContext(tempfile.TemporaryDirectory(prefix="quorate-tls-"))
+        certificate, key = os.path.join(directory, "cert.pem"), os.path.join(directory, "key.pem")
+        request = (
+            "openssl req -x509 -nodes -days 1 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=collector"
+            " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:TRUE -config /dev/null"
+        )
+        subprocess.run([*request.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
+        sink = Sink(type(self), certificate, key)
+        variables = {
+            "OTEL_EXPORTER_OTLP_ENDPOINT": sink.address,
+            "OTEL_EXPORTER_OTLP_CERTIFICATE": certificate,
+            "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE": certificate,
+            "OTEL_EXPORTER_OTLP_CLIENT_KEY": key,
+        }
+        line = [os.path.join(BIN, "qm"), "--root", directory, "list"]
+        subprocess.run(line, env=os.environ | variables, capture_output=True, timeout=PATIENCE_SECONDS, check=False)
+        self.assertIn("qm list", [span["name"] for span in sink.spans()])
+
     def test_each_program_exports_its_failure_under_its_own_name(self):
         directory = self.enterContext(tempfile.TemporaryDirectory(prefix="quorate-tls-"))
         certificate, key = os.path.join(directory, "cert.pem"), os.path.join(directory, "key.pem")

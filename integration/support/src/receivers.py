@@ -69,9 +69,10 @@ def http_server() -> tuple[int, Callable[[], None]]:
 def smtp_server(mode: str, user: str, password: str) -> tuple[int, Callable[[], None]]:
     from aiosmtpd.smtp import SMTP, AuthResult  # type: ignore[import-not-found]
 
+    # The certificate is marked as a CA, as with the default configuration of openssl.
     command = (
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out ca.pem"
-        " -subj /CN=smtp -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE -config /dev/null"
+        " -subj /CN=smtp -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:TRUE -config /dev/null"
     )
     subprocess.run(command.split(), check=True, capture_output=True)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -7,7 +7,8 @@
 use std::fs;
 
 use opentelemetry_otlp::{SpanExporter, WithTonicConfig as _};
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use quorate_http::Trust;
+use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
 
 use crate::telemetry::chain;
 
@@ -113,13 +114,14 @@ impl Collector {
             let read = |what: &str, path: &str| {
                 fs::read(path).map_err(|error| format!("cannot read the {what} in {path}: {error}"))
             };
-            let authorities = Certificate::from_pem(read("certificates", &self.certificate)?);
-            let mut tls = ClientTlsConfig::new().ca_certificate(authorities);
+            let trust = Trust::of_pem(&read("certificates", &self.certificate)?);
+            let trust = trust.map_err(|error| format!("{}: {error}", self.certificate))?;
+            let mut tls = ClientTlsConfig::new();
             if let Some((certificate, key)) = &self.identity {
                 let (certificate, key) = (read("client certificate", certificate)?, read("client key", key)?);
                 tls = tls.identity(Identity::from_pem(certificate, key));
             }
-            endpoint = endpoint.tls_config(tls).map_err(|error| chain(&error))?;
+            endpoint = endpoint.tls_config_with_verifier(tls, trust).map_err(|error| chain(&error))?;
         }
         Ok(endpoint.connect_lazy())
     }

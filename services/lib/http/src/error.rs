@@ -48,6 +48,23 @@ pub enum Error {
     Timeout(Duration),
 }
 
+impl Error {
+    /// The error for a failed handshake, with the remedy if the server's certificate is the cause.
+    #[must_use]
+    pub fn of_tls(error: &rustls::Error) -> Self {
+        Self::Tls(match error {
+            rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+                "the server's certificate is not trusted; add it or its CA with update-ca-certificates"
+                    .to_owned()
+            }
+            rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. }) => {
+                "the server's certificate is for another host name, or lacks a subjectAltName".to_owned()
+            }
+            _ => error.to_string(),
+        })
+    }
+}
+
 impl From<reqwest::Error> for Error {
     fn from(error: reqwest::Error) -> Self {
         let error = error.without_url();
@@ -60,15 +77,8 @@ impl From<reqwest::Error> for Error {
         });
         let cause = causes.last().unwrap_or(&error);
         match cause.downcast_ref() {
-            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => Self::Tls(
-                "the server's certificate is not trusted; add its CA with update-ca-certificates".to_owned(),
-            ),
-            Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
-                Self::Tls(
-                    "the server's certificate is for another host name, or lacks a subjectAltName".to_owned(),
-                )
-            }
-            Some(_) if error.is_connect() => Self::Tls(cause.to_string()),
+            Some(cause @ rustls::Error::InvalidCertificate(_)) => Self::of_tls(cause),
+            Some(cause) if error.is_connect() => Self::of_tls(cause),
             _ if error.is_connect() => Self::Connect(cause.to_string()),
             _ => Self::Http(cause.to_string()),
         }

@@ -1,7 +1,7 @@
 //! The outbound HTTP client: [`Client`] for the API calls of notifications, ACME and OpenID Connect, and [`Fetch`] for downloads.
 //!
 //! It trusts the host's CA certificates, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`. The proxy comes from datacenter.cfg
-//! alone, never from the environment.
+//! alone, never from the environment. The clients of SMTP, LDAP and OTLP verify their servers with the same [`Trust`].
 
 mod download;
 mod error;
@@ -14,10 +14,7 @@ use std::{net::IpAddr, time::Duration};
 use bytes::Bytes;
 use http::{Method, Request, Response, Uri, header};
 use reqwest::{Proxy, RequestBuilder, Url, redirect::Policy};
-use rustls::{
-    ClientConfig,
-    pki_types::{CertificateDer, pem::PemObject as _},
-};
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
 pub use crate::{
     download::{Download, Fetch},
@@ -96,19 +93,9 @@ impl Client {
         .await
     }
 
-    /// A client of the library, which gives up on a server that is silent for `patience`. The trust store is read each time,
-    /// so that a new CA needs no restart.
+    /// A client of the library, which gives up on a server that is silent for `patience`.
     async fn transport(&self, patience: Duration) -> Result<reqwest::Client, Error> {
-        let of_host = tokio::task::spawn_blocking(|| rustls_native_certs::load_native_certs().certs).await;
-        let roots = [of_host.unwrap_or_default(), self.extra_roots.clone()].concat();
-        // This also installs the default provider, which reqwest needs to accept any certificate.
-        #[expect(
-            deprecated,
-            reason = "ring has no post-quantum key exchange, but it is the one provider of this project"
-        )]
-        let tls = ClientConfig::builder();
-        let trust = Trust::new(roots, tls.crypto_provider().signature_verification_algorithms);
-        let tls = tls.dangerous().with_custom_certificate_verifier(trust).with_no_client_auth();
+        let tls = Trust::client_config(&self.extra_roots).await;
         let builder = reqwest::Client::builder()
             .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION")))
             .redirect(Policy::none())

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use rustls::{
-    CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore,
+    SignatureScheme, WantsVerifier,
     client::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
     },
     crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature},
-    pki_types::{CertificateDer, ServerName, UnixTime},
+    pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject as _},
     server::ParsedCertificate,
 };
 
@@ -34,6 +35,34 @@ impl Trust {
         roots.add_parsable_certificates(certificates.iter().cloned());
         Arc::new(Self { certificates, roots, algorithms })
     }
+
+    /// A verifier for the certificates of a PEM file.
+    ///
+    /// # Errors
+    /// [`crate::Error::Roots`].
+    pub fn of_pem(pem: &[u8]) -> Result<Arc<Self>, crate::Error> {
+        let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>();
+        let algorithms = builder().crypto_provider().signature_verification_algorithms;
+        Ok(Self::new(certificates.map_err(|_| crate::Error::Roots)?, algorithms))
+    }
+
+    /// The settings of a client that trusts the host's certificates and the `extra` ones. The trust store is read each time, so
+    /// that a new CA needs no restart.
+    pub async fn client_config(extra: &[CertificateDer<'static>]) -> ClientConfig {
+        let of_host = tokio::task::spawn_blocking(|| rustls_native_certs::load_native_certs().certs).await;
+        let (roots, builder) = ([&of_host.unwrap_or_default(), extra].concat(), builder());
+        let trust = Self::new(roots, builder.crypto_provider().signature_verification_algorithms);
+        builder.dangerous().with_custom_certificate_verifier(trust).with_no_client_auth()
+    }
+}
+
+/// This also installs the default provider, which reqwest needs to accept any certificate.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but it is the one provider of this project"
+)]
+fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder()
 }
 
 impl ServerCertVerifier for Trust {
@@ -50,6 +79,12 @@ impl ServerCertVerifier for Trust {
             // The period of validity is checked before the mark of a CA, and has errors of its own.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.certificates.contains(server) => {}
+            // The remedy for a self-signed certificate is to trust it, which the error about its mark would hide.
+            Err(Error::InvalidCertificate(CertificateError::Other(cause)))
+                if format!("{cause:?}").contains("CaUsedAsEndEntity") =>
+            {
+                return Err(CertificateError::UnknownIssuer.into());
+            }
             result => result?,
         }
         verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion())
@@ -102,6 +137,8 @@ mod tests {
         };
         assert!(accepts(&valid, "a.invalid"));
         assert!(!accepts(&valid, "b.invalid") && !accepts(&expired, "a.invalid"));
-        assert!(!accepts(&self_signed(4000), "a.invalid"));
+        let name = "a.invalid".try_into().unwrap();
+        let unknown = trust.verify_server_cert(&self_signed(4000), &[], &name, &[], UnixTime::now());
+        assert_eq!(unknown.err(), Some(CertificateError::UnknownIssuer.into()));
     }
 }

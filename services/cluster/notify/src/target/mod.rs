@@ -3,6 +3,7 @@
 pub(crate) mod mail;
 mod sendmail;
 mod smtp;
+mod smtp_tls;
 mod web;
 
 use std::time::Duration;
@@ -79,7 +80,7 @@ impl Target {
         let attempt = Box::pin(async {
             match self {
                 Self::Sendmail(mail) => sendmail::send(mail, notification, host).await,
-                Self::Smtp(mail, relay) => relay.send(mail, notification, deferred).await,
+                Self::Smtp(mail, relay) => relay.send(mail, notification, deferred, &host.name).await,
                 Self::Web(endpoint) => endpoint.send(notification, sources.http_proxy.as_deref()).await,
             }
         });

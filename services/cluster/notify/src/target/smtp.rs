@@ -1,17 +1,17 @@
 //! Submits a mail to an SMTP relay.
 
-use std::{net::IpAddr, time::Duration};
+use std::{error::Error as StdError, io, net::IpAddr, os::fd::AsFd as _, time::Duration};
 
 use lettre::transport::smtp::{
-    Error,
     authentication::{Credentials, DEFAULT_MECHANISMS},
-    client::{AsyncSmtpConnection, TlsParameters},
-    commands::{Data, Mail, Rcpt},
+    client::AsyncSmtpConnection,
+    commands::{Data, Mail, Rcpt, Starttls},
     extension::ClientId,
 };
 use quorate_formats::syntax::section::Section;
+use tokio::net::{TcpStream, lookup_host};
 
-use super::{Failure, mail::Addressing};
+use super::{Failure, mail::Addressing, smtp_tls::Encrypted};
 use crate::{
     notification::{Notification, line},
     schema::{choice, invalid, required},
@@ -26,6 +26,16 @@ pub(crate) struct Relay {
     port: u16,
     mode: &'static str,
     credentials: Option<Credentials>,
+}
+
+/// The argument of `EHLO`: the first of the host's names that is fully qualified, or else the connection's own address. Relays
+/// reject a short name and a loopback address. Source: RFC 5321, section 4.1.4.
+fn greeting(names: impl IntoIterator<Item = String>, address: IpAddr) -> ClientId {
+    match (names.into_iter().find(|name| name.contains('.')), address.to_canonical()) {
+        (Some(name), _) => ClientId::Domain(name),
+        (None, IpAddr::V4(address)) => ClientId::Ipv4(address),
+        (None, IpAddr::V6(address)) => ClientId::Ipv6(address),
+    }
 }
 
 impl Relay {
@@ -54,34 +64,53 @@ impl Relay {
         Ok(Self { server: server.to_owned(), port, mode, credentials })
     }
 
-    fn describe(&self, step: &str, error: &Error) -> String {
+    fn describe(&self, step: &str, error: &impl ToString) -> String {
         let text = line(&error.to_string());
-        let cause = if text.contains("UnknownIssuer") {
-            "its certificate is not trusted; add its CA with update-ca-certificates"
-        } else {
-            text.trim_start_matches("internal client error: ").trim_start_matches("Connection error: ")
-        };
+        let cause =
+            text.trim_start_matches("internal client error: ").trim_start_matches("Connection error: ");
         format!("{} port {}: {step} failed: {cause}", self.server, self.port)
     }
 
-    async fn connect(&self) -> Result<AsyncSmtpConnection, String> {
-        let failed = |error: Error| self.describe(&format!("the connection in mode '{}'", self.mode), &error);
-        // Relays reject a name that is not fully qualified; the default is an address literal.
-        let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
-        let hello = name.filter(|name| name.contains('.')).map(ClientId::Domain).unwrap_or_default();
-        let server = self.server.clone();
-        // Reads the trust store.
-        let tls = tokio::task::spawn_blocking(|| TlsParameters::new(server)).await;
-        let tls = tls.map_err(|error| error.to_string())?.map_err(failed)?;
-        let (address, implicit) =
-            ((self.server.clone(), self.port), (self.mode == "tls").then(|| tls.clone()));
-        let mut connection =
-            AsyncSmtpConnection::connect_tokio1(address, Some(CONNECT_TIMEOUT), &hello, implicit, None)
-                .await
-                .map_err(failed)?;
-        if self.mode == "starttls" {
-            connection.starttls(tls, &hello).await.map_err(failed)?;
+    /// Connects to the first address of the server that responds.
+    async fn dial(&self) -> io::Result<TcpStream> {
+        let mut failure = io::Error::other("the name has no address");
+        for address in lookup_host((self.server.as_str(), self.port)).await? {
+            match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) => failure = error,
+                Err(_) => failure = io::ErrorKind::TimedOut.into(),
+            }
         }
+        Err(failure)
+    }
+
+    /// Opens a session in the relay's mode.
+    async fn open(&self, node: &str) -> Result<AsyncSmtpConnection, Box<dyn StdError + Send + Sync>> {
+        let stream = self.dial().await?;
+        let host_name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
+        let listed = node.parse().map(|node| quorate_pki::host::full_names(&node)).unwrap_or_default();
+        let hello = greeting(host_name.into_iter().chain(listed), stream.local_addr()?.ip());
+        if self.mode == "insecure" {
+            return Ok(AsyncSmtpConnection::connect_with_transport(Box::new(stream), &hello).await?);
+        }
+        let is_upgrade = self.mode == "starttls";
+        if is_upgrade {
+            // lettre does not return a stream, so it gets a duplicate. Dropping that session also discards any plain text that
+            // follows the reply, which must not count as part of the encrypted one.
+            let duplicate = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
+            let mut plain = AsyncSmtpConnection::connect_with_transport(Box::new(duplicate), &hello).await?;
+            if !plain.can_starttls() {
+                return Err("STARTTLS is not supported on this server".into());
+            }
+            plain.command(Starttls).await?;
+        }
+        let stream = Encrypted::start(stream, &self.server, is_upgrade).await?;
+        Ok(AsyncSmtpConnection::connect_with_transport(Box::new(stream), &hello).await?)
+    }
+
+    async fn connect(&self, node: &str) -> Result<AsyncSmtpConnection, String> {
+        let failed = |error| self.describe(&format!("the connection in mode '{}'", self.mode), &error);
+        let mut connection = self.open(node).await.map_err(failed)?;
         if let Some(credentials) = &self.credentials {
             // The server's text is omitted, since it may repeat the credentials.
             connection.auth(DEFAULT_MECHANISMS, credentials).await.map_err(|error| match error.status() {
@@ -103,6 +132,7 @@ impl Relay {
         mail: &Addressing,
         notification: &Notification,
         only: &[String],
+        node: &str,
     ) -> Result<(), Failure> {
         let recipients: Vec<_> =
             mail.to.iter().filter(|to| only.is_empty() || only.contains(&to.to_string())).collect();
@@ -110,7 +140,7 @@ impl Relay {
             return Ok(());
         }
         let text = mail.compose(notification)?;
-        let mut connection = self.connect().await?;
+        let mut connection = self.connect(node).await?;
         let sender = Mail::new(Some(mail.from.clone()), Vec::new());
         connection.command(sender).await.map_err(|error| self.describe("MAIL FROM", &error))?;
         // One deleted or full mailbox must not keep the mail from the other recipients.
@@ -144,6 +174,23 @@ impl Relay {
             Some(cause) if !is_deferred => Err(Failure::Rejected(cause)),
             // The retry includes the rejected recipients, so that they are reported in the end.
             Some(cause) => Err(Failure::Deferred(cause, unserved)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_greets_with_its_full_name_or_else_the_address_of_the_connection() {
+        for (names, address, expected) in [
+            ("hp1 hp1.example.org", "192.0.2.1", "hp1.example.org"),
+            ("hp1", "192.0.2.1", "[192.0.2.1]"),
+            ("hp1", "2001:db8::1", "[IPv6:2001:db8::1]"),
+        ] {
+            let names = names.split(' ').map(str::to_owned);
+            assert_eq!(greeting(names, address.parse().unwrap()).to_string(), expected);
         }
     }
 }
