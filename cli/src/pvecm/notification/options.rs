@@ -61,7 +61,7 @@ pub(crate) struct Options {
     /// webhook: a header; may be repeated
     #[arg(long, value_name = "NAME=TEMPLATE", value_parser = pair)]
     header: Vec<(String, String)>,
-    /// webhook: the body
+    /// webhook: the body; by default the notification as JSON
     #[arg(long, value_name = "TEMPLATE")]
     body: Option<String>,
     /// webhook: a file with the value of {{ secrets.NAME }}, or -; may be repeated

@@ -145,9 +145,11 @@ impl Config {
             .collect()
     }
 
-    /// Checks an entry's values, and that its targets exist.
+    /// Checks an entry's values, and that a matcher can match and its targets exist.
     pub(crate) fn validate(&self, entry: &Entry) -> Result<(), String> {
-        entry.parsed.as_ref()?;
+        if let Parsed::Matcher(matcher) = entry.parsed.as_ref()? {
+            matcher.check_satisfiable()?;
+        }
         let missing = values(&entry.section, "target").into_iter().find(|name| self.target(name).is_none());
         missing.map_or(Ok(()), |name| Err(format!("the target '{}' does not exist", excerpt(name))))
     }
@@ -162,6 +164,9 @@ impl Config {
             return Err(format!("its section in {PRIVATE_PATH} has an unknown key"));
         }
         self.validate(entry)?;
+        if let Ok(Parsed::Matcher(matcher)) = &entry.parsed {
+            matcher.check_types()?;
+        }
         if entry.definitions > 1 {
             return Err("several sections have this name, and only the last one is used".to_owned());
         }

@@ -10,12 +10,14 @@ use quorate_formats::{
 use regex_lite::{Regex, RegexBuilder};
 
 use crate::{
-    notification::{Notification, SEVERITIES},
+    notification::{LISTS, Notification, SEVERITIES},
     schema::{choice, invalid},
 };
 
 /// Bytes of a compiled regular expression.
 const REGEX_MAX: usize = 64 << 10;
+/// The types in Proxmox VE's table of notification events that have no counterpart here.
+const UNSENT_TYPES: [&str; 2] = ["package-updates", "system-mail"];
 
 enum Rule {
     Exact(String, Vec<String>),
@@ -54,15 +56,65 @@ impl Matcher {
         })
     }
 
-    /// A message about several nodes matches if it would for any one of them.
-    pub(crate) fn matches(&self, notification: &Notification, zone: &TimeZone) -> bool {
-        let hosts = notification.fields.get("hostname").map_or("", String::as_str);
-        hosts.split(',').any(|host| self.matches_for(host, notification, zone))
+    /// Rejects rules that must all hold, although no notification can meet them together.
+    pub(crate) fn check_satisfiable(&self) -> Result<(), String> {
+        let is_contradicted = |rule: &Rule| {
+            let mut others = self.rules.iter();
+            match rule {
+                Rule::Severity(names) => !names.iter().any(|name| {
+                    others.clone().all(|other| !matches!(other, Rule::Severity(names) if !names.contains(name)))
+                }),
+                Rule::Exact(field, values) => !values.iter().any(|value| {
+                    others.clone().all(
+                        |other| !matches!(other, Rule::Exact(name, values) if name == field && !values.contains(value)),
+                    )
+                }),
+                Rule::Calendar(days, minutes) => others.any(|other| {
+                    matches!(other, Rule::Calendar(other_days, other)
+                        if other.end <= minutes.start || days.iter().zip(other_days).all(|(one, other)| !(one & other)))
+                }),
+                Rule::Regex(..) => false,
+            }
+        };
+        let (key, remedy) = match self.rules.iter().find(|rule| is_contradicted(rule)) {
+            _ if !self.needs_all || self.is_inverted => return Ok(()),
+            None => return Ok(()),
+            Some(Rule::Severity(_)) => {
+                ("match-severity", "list the severities in one rule, as in 'warning,error', or ")
+            }
+            Some(Rule::Calendar(..)) => ("match-calendar", ""),
+            Some(_) => ("match-field", "list the values in one rule, as in 'exact:type=fencing,quorum', or "),
+        };
+        Err(format!(
+            "it can never match, because its '{key}' rules exclude each other; {remedy}set 'mode' to 'any'"
+        ))
     }
 
-    fn matches_for(&self, host: &str, notification: &Notification, zone: &TimeZone) -> bool {
+    /// Reports a rule that waits for a type of notification that only Proxmox VE sends.
+    pub(crate) fn check_types(&self) -> Result<(), String> {
+        let is_awaited = |kind: &&str| {
+            self.rules.iter().any(
+                |rule| matches!(rule, Rule::Exact(field, values) if field == "type" && values.iter().any(|it| it == kind)),
+            )
+        };
+        let unsent = UNSENT_TYPES.into_iter().find(is_awaited).filter(|_| !self.is_inverted);
+        unsent.map_or(Ok(()), |kind| {
+            Err(format!("unlike Proxmox VE, this cluster sends no notification of the type '{kind}'"))
+        })
+    }
+
+    /// A message about several nodes or jobs matches if it would for any one of them.
+    pub(crate) fn matches(&self, notification: &Notification, zone: &TimeZone) -> bool {
+        let [hosts, jobs] =
+            LISTS.map(|field| notification.fields.get(field).map_or("", String::as_str).split(','));
+        hosts.clone().any(|host| jobs.clone().any(|job| self.matches_for([host, job], notification, zone)))
+    }
+
+    /// `items` has one item for each of the [`LISTS`].
+    fn matches_for(&self, items: [&str; 2], notification: &Notification, zone: &TimeZone) -> bool {
         let value = |field: &str| {
-            notification.fields.get(field).map(|it| if field == "hostname" { host } else { it })
+            let item = LISTS.iter().position(|list| *list == field).map(|index| items[index]);
+            notification.fields.get(field).map(|whole| item.unwrap_or(whole))
         };
         let holds = |rule: &Rule| match rule {
             Rule::Exact(field, values) => values.iter().any(|it| Some(it.as_str()) == value(field)),

@@ -12,7 +12,10 @@ pub(crate) const SEVERITIES: [&str; 5] = ["unknown", "info", "notice", "warning"
 const LINE_MAX: usize = 256;
 const MESSAGE_MAX: usize = 32 << 10;
 const FIELDS_MAX: usize = 32;
-const HOSTS_MAX: usize = 64;
+/// The fields that can list several items, separated by commas.
+pub(crate) const LISTS: [&str; 2] = ["hostname", "job-id"];
+/// One message can name all open findings.
+const ITEMS_MAX: usize = 300;
 
 /// Its field names are also the variables of a template.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,8 +53,8 @@ impl Notification {
         }
         let mut fields = BTreeMap::from([("hostname".to_owned(), node.to_owned())]);
         fields.extend(request.fields.iter().map(|(name, value)| match name.as_str() {
-            "hostname" => {
-                (line(name), value.split(',').take(HOSTS_MAX).map(line).collect::<Vec<_>>().join(","))
+            list if LISTS.contains(&list) => {
+                (line(name), value.split(',').take(ITEMS_MAX).map(line).collect::<Vec<_>>().join(","))
             }
             _ => (line(name), line(value)),
         }));

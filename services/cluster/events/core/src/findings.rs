@@ -1,6 +1,8 @@
-//! Findings that appear, get worse or clear. Those that change together share a message.
+//! Findings that appear, get worse or clear. Those of one type that change together share a message.
 
 use std::{collections::BTreeMap, fmt};
+
+use quorate_types::Reason;
 
 use crate::{
     Boards, Message, Observation, Planner, Severity,
@@ -57,6 +59,8 @@ impl Finding {
 
     fn level(&self) -> Level {
         match self.state {
+            // Matchers from Proxmox VE expect an error for each failed replication job.
+            FindingState::Warning if Reason::ReplicationJobFailed.is(&self.id) => Level::Error,
             FindingState::Warning => Level::Warning,
             FindingState::Error => Level::Error,
             FindingState::Muted | FindingState::Unverified => Level::Clear,
@@ -97,7 +101,13 @@ impl Planner {
         }
         self.remember_subjects(seen);
         let changes = [self.appeared(seen, &present), self.cleared(seen, &present)];
-        changes.iter().filter_map(|changes| self.report(changes, seen.time)).collect()
+        let due = changes.into_iter().filter(|changes| changes.iter().any(|change| change.is_due));
+        let by_type = due.flat_map(|changes| {
+            let (jobs, others): (Vec<_>, Vec<_>) =
+                changes.into_iter().partition(|change| Reason::ReplicationJobFailed.is(&change.subject.id));
+            [("replication", jobs), ("health", others)]
+        });
+        by_type.filter_map(|(kind, changes)| self.report(kind, &changes, seen.time)).collect()
     }
 
     pub(crate) fn remember_subjects(&mut self, seen: &Observation) {
@@ -174,9 +184,9 @@ impl Planner {
         changes
     }
 
-    /// The message for changes of which the first is the most severe.
-    fn report(&self, changes: &[Change], time: u64) -> Option<Due> {
-        let first = changes.first().filter(|_| changes.iter().any(|change| change.is_due))?;
+    /// The message of the type `kind` for changes of which the first is the most severe.
+    fn report(&self, kind: &str, changes: &[Change], time: u64) -> Option<Due> {
+        let first = changes.first()?;
         let (severity, word) = match first.level {
             Level::Clear => (Severity::Notice, "Cleared"),
             Level::Warning => (Severity::Warning, "Warning"),
@@ -187,7 +197,7 @@ impl Planner {
             more => format!("{word}: {}, and {more} more", first.subject),
         };
         let body: String = changes.iter().flat_map(|change| [change.text.as_str(), "\n\n"]).collect();
-        let message = Message::new("health", severity, title, body + "'pvecm doctor' lists all findings.")
+        let mut message = Message::new(kind, severity, title, body + "'pvecm doctor' lists all findings.")
             .with(
                 "hostname",
                 changes.iter().map(|change| match change.subject.node.as_str() {
@@ -195,6 +205,10 @@ impl Planner {
                     node => node,
                 }),
             );
+        if kind == "replication" {
+            message = message
+                .with("job-id", changes.iter().filter_map(|it| it.subject.object.strip_prefix("job:")));
+        }
         let entries =
             changes.iter().map(|it| (it.key.clone(), self.state.entry(&it.key).next(it.level, time)));
         Some(Due { message, entries: entries.collect() })

@@ -15,8 +15,13 @@ use crate::{
 
 /// Bytes of a message after the server has rejected a longer one. Chat services accept 2,000 characters or more.
 const SHORT_MAX: usize = 1000;
+const FORM: &str = "x-www-form-urlencoded";
 const GOTIFY_BODY: &str = r#"{"title": {{json title}}, "message": "{{#if message}}{{message}}{{else}}{{title}}{{/if}}", "priority":
 {{#if (eq severity "error")}}9{{else if (eq severity "warning")}}5{{else if (eq severity "info")}}1{{else}}3{{/if}} }"#;
+
+/// Slack and the services that follow its format read `text`.
+const DEFAULT_BODY: &str = r#"{"title": {{json title}}, "message": {{json message}}, "severity": {{json severity}},
+"timestamp": {{json timestamp}}, "fields": {{json fields}}, "text": "{{title}}\n{{message}}"}"#;
 
 /// The URL, the headers' values and the body are templates.
 pub(crate) struct Endpoint {
@@ -65,7 +70,7 @@ impl Endpoint {
                 "invalid header: expected an HTTP header name other than Content-Length and Transfer-Encoding",
             ),
         };
-        let endpoint = Self {
+        let mut endpoint = Self {
             method: choice(section, "method", &["post", "put", "get"])?.to_uppercase(),
             url: required(section, "url")?.to_owned(),
             headers: pairs(section, "header")?.into_iter().map(header).collect::<Result<_, _>>()?,
@@ -76,8 +81,33 @@ impl Endpoint {
         if endpoint.secrets.len() != values(secrets, "secret").len() {
             return Err("two secrets have the same name".to_owned());
         }
+        if endpoint.body.is_empty() {
+            endpoint.body = endpoint.default_body().to_owned();
+        }
         endpoint.request(&Notification::test(&section.name, "node", 0))?;
         Ok(endpoint)
+    }
+
+    /// The declared type of the body, in lower case.
+    fn content_type(&self) -> Option<String> {
+        let declared = self.headers.iter().find(|(name, _)| name == header::CONTENT_TYPE);
+        declared.map(|(_, value)| value.to_ascii_lowercase())
+    }
+
+    /// The body of a webhook that sets none. It stays empty if the URL or a header carries the notification's text.
+    fn default_body(&self) -> &'static str {
+        let templates = self.headers.iter().map(|(_, value)| value).chain([&self.url]);
+        let tags =
+            templates.flat_map(|text| text.split("{{").skip(1)).filter_map(|rest| rest.split_once("}}"));
+        let mut words = tags.flat_map(|(tag, _)| tag.split([' ', '{', '(', ')', '~']));
+        match self.content_type() {
+            _ if self.method == "GET" || words.any(|word| ["title", "message"].contains(&word)) => "",
+            Some(declared) if declared.contains(FORM) => {
+                "title={{title}}&message={{message}}&severity={{severity}}"
+            }
+            Some(declared) if !declared.contains("json") => "{{title}}\n{{message}}",
+            _ => DEFAULT_BODY,
+        }
     }
 
     fn request(&self, notification: &Notification) -> Result<Request<Bytes>, String> {
@@ -92,11 +122,11 @@ impl Endpoint {
             // As a string, it could only be ASCII.
             request = request.header(name, value.trim().as_bytes());
         }
-        let declared = self.headers.iter().find(|(name, _)| name == header::CONTENT_TYPE);
+        let declared = self.content_type();
         let compact = self.body.replace(char::is_whitespace, "");
-        let escape = match declared.map(|(_, value)| value.to_ascii_lowercase()) {
+        let escape = match &declared {
             Some(declared) if declared.contains("json") => Escape::Json,
-            Some(declared) if declared.contains("x-www-form-urlencoded") => Escape::Form,
+            Some(declared) if declared.contains(FORM) => Escape::Form,
             _ if ["{\"", "[{\"", "[\""].iter().any(|start| compact.starts_with(start)) => Escape::Json,
             _ => Escape::None,
         };

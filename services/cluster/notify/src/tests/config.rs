@@ -62,6 +62,8 @@ fn a_faulty_entry_is_reported_and_the_others_work() {
     for (extra, expected) in [
         ("\tmatch-severty info", "invalid key 'match-severty'"),
         ("\ttarget gone", "'gone' does not exist"),
+        ("matcher: x\n\tmatch-severity warning\n\tmatch-severity error", "can never match"),
+        ("matcher: x\n\tmatch-field exact:type=vzdump,system-mail", "the type 'system-mail'"),
         ("pager: p", "invalid type 'pager'"),
         ("matcher: x\nmatcher: x", "several sections"),
         ("gotify: x\n\ttoken hunter2", "belongs in priv/"),
@@ -91,6 +93,10 @@ fn rules_select_by_field_severity_and_local_time() {
         ("match-severity error|match-field type=test", false),
         ("match-severity error|match-field type=test|mode any", true),
         ("match-severity error|invert-match true", true),
+        ("match-severity info|match-severity error|mode any", true),
+        ("match-severity info,error|match-severity info", true),
+        ("match-field type=a|match-field type=b|invert-match 1", true),
+        ("match-calendar 8-13|match-calendar thu 12-24", true),
         ("match-calendar 12-24", true),
         ("match-calendar 8-12", false),
         ("match-calendar Mon-Fri 11:59-12:01", true),
@@ -98,6 +104,16 @@ fn rules_select_by_field_severity_and_local_time() {
     ] {
         let config = parse(&change(Update, "matcher m", rules).apply(&parse(PUBLIC)).unwrap().public);
         assert_eq!(config.route(&sample(), &zone).contains("s"), expected, "{rules}");
+    }
+}
+
+#[test]
+fn a_message_about_several_jobs_reaches_the_matcher_of_each() {
+    let fields = [("job-id".to_owned(), "100-0,101-0".to_owned())].into();
+    let notification = Notification { fields, ..sample() };
+    for (job, expected) in [("100-0", true), ("101-0", true), ("102-0", false)] {
+        let config = parse(&format!("{PUBLIC}\tmatch-field exact:job-id={job}\n"));
+        assert_eq!(config.route(&notification, &TimeZone::UTC).contains("s"), expected, "{job}");
     }
 }
 
@@ -126,6 +142,10 @@ fn invalid_changes_are_rejected_without_repeating_a_secret() {
         (Update, "matcher m", "target m", "does not exist"),
         (Update, "matcher m", "match-calendar 22-6", "within one day"),
         (Update, "matcher m", "match-field regex:a=(", "invalid match-field"),
+        (Update, "matcher m", "match-severity warning|match-severity error", "as in 'warning,error'"),
+        (Update, "matcher m", "match-field type=a|match-field type=b", "'match-field' rules exclude"),
+        (Update, "matcher m", "match-calendar 13-17|match-calendar 8-12", "'match-calendar' rules exclude"),
+        (Update, "matcher m", "match-calendar sat 0-24|match-calendar sun 0-24", "can never match"),
         (Delete, "smtp s", "", "'m' uses it"),
         (Delete, "matcher default-matcher", "", "disable it"),
     ] {

@@ -116,7 +116,7 @@ async fn smtp_authenticates_in_each_mode_and_never_falls_back_to_plain_text() {
         node.create("smtp", "s", &format!("{server}|{mail}|password hunter2")).await;
         node.create("matcher", "m", "target s").await;
         let error = node.test("s").await;
-        assert_eq!(error.contains("certificate"), mode != "insecure", "{error}");
+        assert_eq!(error.contains("certificate is not trusted"), mode != "insecure", "{error}");
         fs::copy(smtp.ca_file(), &trusted).unwrap();
         let error = node.test("s").await;
         assert!(error.contains("code 535") && !error.contains("hunter2"), "{error}");
@@ -268,4 +268,26 @@ async fn a_jobs_mailto_reaches_its_valid_recipients_through_sendmail() {
     fs::write(node.directory.path().join("usr/sbin/sendmail"), "#!/bin/sh\necho spool full >&2; exit 75\n")
         .unwrap();
     assert!(node.test("mail-to-root").await.ends_with("sendmail failed: spool full"));
+}
+
+#[tokio::test]
+async fn a_webhook_without_a_body_sends_the_notification_unless_its_url_does() {
+    let (node, hook) = (Node::start(), Http::start());
+    let plain = format!("|header name=Content-Type,value={}", base64("text/plain"));
+    for (name, rest) in
+        [("a", "/message"), ("b", &plain), ("c", "/{{ url-encode title }}"), ("d", "|method get")]
+    {
+        node.create("webhook", name, &format!("url {}{rest}", hook.url)).await;
+        assert_eq!(node.test(name).await, "");
+    }
+    let [json, text, in_url, get] = &hook.requests()[..] else { panic!("{:?}", hook.requests()) };
+    let body = json.body.parse::<Value>().unwrap();
+    assert_eq!(
+        [&body["title"], &body["severity"], &body["fields"]["type"]],
+        ["Test notification from n1", "info", "test"]
+    );
+    assert!(body["text"].as_str().unwrap().contains("from n1\nNode 'n1'"), "{body}");
+    assert_eq!(json.headers["content-type"], "application/json");
+    assert!(text.body.starts_with("Test notification from n1\nNode 'n1'"), "{text:?}");
+    assert_eq!([&in_url.body, &get.body], ["", ""]);
 }

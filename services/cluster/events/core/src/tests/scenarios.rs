@@ -162,6 +162,22 @@ proptest! {
     }
 
     #[test]
+    fn failed_replication_jobs_are_an_error_of_their_own_type(mut world in world()) {
+        let job = |id: &str| Finding {
+            id: quorate_types::Reason::ReplicationJobFailed.as_str().to_owned(),
+            object: format!("job:{id}"),
+            ..finding("n2", FindingState::Warning)
+        };
+        world.findings = vec![job("100-0"), finding("n2", FindingState::Warning), job("101-0")];
+        let titles = ["Error: REPLICATION_JOB_FAILED for job:100-0 on n2, and 1 more", "Warning: FULL on n2"];
+        let sent = world.expect(120, &titles);
+        prop_assert_eq!(sent[0].severity, crate::Severity::Error);
+        let fields: Vec<_> = sent[0].fields.values().map(String::as_str).collect();
+        prop_assert_eq!(fields, ["n2", "100-0,101-0", "replication"]);
+        prop_assert_eq!(&sent[1].fields["type"], "health");
+    }
+
+    #[test]
     fn neither_a_muted_finding_nor_its_end_is_reported(mut world in world()) {
         for (state, expected) in
             [(FindingState::Muted, &[][..]), (FindingState::Error, &["Error: FULL"]), (FindingState::Muted, &[])]
