@@ -73,6 +73,36 @@ class Tenants(unittest.TestCase):
         body = f'{part}"content"\r\n\r\nsnippets\r\n{part}"filename"; filename="{name}"\r\n\r\n#secret\r\n--cut--\r\n'
         self.call(f"{who} POST {STORAGE}/upload", error, body=body, kind="multipart/form-data; boundary=cut")
 
+    def test_the_history_names_the_user_of_a_change_through_any_daemon(self):
+        self.root("pveum user add boss@pve")
+        self.root("pveum acl modify / --roles Administrator --users boss@pve")
+        secret = json.loads(self.root("pveum user token add boss@pve t --privsep 0 --output-format json"))["value"]
+        headers = {
+            "Authorization": f"PVEAPIToken=boss@pve!t={secret}",
+            "Content-Type": "application/x-www-form-urlencoded",
+            "quorate-caller": "forged@pve",
+            "quorate-user": "forged@pve",
+        }
+        self.root("qm create 190 --memory 16")
+        self.addCleanup(self.root, "qm destroy 190")
+        for path, line, body in [
+            ("user.cfg", "PUT access/users/boss@pve", "comment=a"),
+            ("storage.cfg", "PUT storage/other", "bwlimit=default%3D1000000"),
+            ("nodes/hp1/qemu-server/190.conf", "PUT nodes/hp1/qemu/190/config", "name=a"),
+            ("firewall/190.fw", "POST nodes/hp1/qemu/190/firewall/rules", "type=in&action=DROP"),
+            ("ha/groups.cfg", "POST cluster/ha/groups", "group=one&nodes=hp1"),
+            ("nodes/hp1/config", "PUT nodes/hp1/config", "description=a"),
+        ]:
+            with self.subTest(path):
+                method, route = line.split()
+                address = self.cluster.address("hp1")
+                connection = http.client.HTTPSConnection(address, 8006, context=self.tls, timeout=PATIENCE_SECONDS)
+                self.addCleanup(connection.close)
+                connection.request(method, f"/api2/json/{route}", body, headers)
+                response = connection.getresponse()
+                self.assertEqual(response.status, 200, response.read())
+                self.assertIn(" boss@pve!t ", self.root(f"pvecm cfg history {path}").splitlines()[1])
+
     def test_snippets_are_data_for_guests_and_never_run_on_the_host(self):
         self.upload("dev", "a.yml", "^403")
         self.upload("ops", "hook.sh", "^403")

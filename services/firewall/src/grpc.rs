@@ -177,8 +177,7 @@ impl FirewallService for Service {
         &self,
         request: Request<api::EditRulesRequest>,
     ) -> Result<Response<api::EditRulesResponse>, Status> {
-        let caller = quorate_daemon::caller::of(&request);
-        self.editor.edit(request.into_inner(), &caller).await?;
+        self.editor.edit(request.into_inner()).await?;
         Ok(Response::new(api::EditRulesResponse {}))
     }
 

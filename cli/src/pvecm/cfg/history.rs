@@ -10,8 +10,8 @@ use crate::{
 /// List the versions of a file, newest first, with time, author and kind of change.
 ///
 /// Also works for deleted files. WRITER is the ID of the node that wrote the version. CALLER is the client that requested
-/// it: a local process as user@unix:pid/uid, or node:NAME. SIZE is - if this node does not have the content; another node
-/// may still have it. Works without quorum.
+/// it: a user, an API token, a local process as user@unix:pid/uid, or node:NAME. SIZE is - if this node does not have the
+/// content; another node may still have it. Works without quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

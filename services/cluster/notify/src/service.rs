@@ -61,7 +61,7 @@ fn sorted(settings: HashMap<String, api::NotificationValues>) -> BTreeMap<String
 }
 
 impl Notifier {
-    async fn edit(&self, edit: Edit, digest: &str, user: &str) -> Result<(), Status> {
+    async fn edit(&self, edit: Edit, digest: &str) -> Result<(), Status> {
         let mut contention = Contention::default();
         loop {
             let snapshot = Snapshot::read(&self.0.store).await?;
@@ -69,7 +69,7 @@ impl Notifier {
                 return Err(modified());
             }
             let new = edit.apply(&Config::parse(snapshot.sources.clone()).map_err(syntax_error)?)?;
-            match snapshot.replace(&self.0.store, new, user).await {
+            match snapshot.replace(&self.0.store, new).await {
                 Err(error) if error.is_conflict() && contention.retry().await => continue,
                 written => written?,
             }
@@ -98,10 +98,10 @@ impl NotificationService for Notifier {
         &self,
         request: Request<api::CreateNotificationEntryRequest>,
     ) -> Result<Response<api::CreateNotificationEntryResponse>, Status> {
-        let (user, sees_secrets) = (caller::of(&request), caller::sees_private(&request));
+        let sees_secrets = caller::sees_private(&request);
         let api::CreateNotificationEntryRequest { kind, name, settings } = request.into_inner();
         let edit = Edit { action: Action::Create, kind, name, settings: sorted(settings), sees_secrets };
-        self.edit(edit, "", &user).await?;
+        self.edit(edit, "").await?;
         Ok(Response::new(api::CreateNotificationEntryResponse {}))
     }
 
@@ -109,10 +109,10 @@ impl NotificationService for Notifier {
         &self,
         request: Request<api::UpdateNotificationEntryRequest>,
     ) -> Result<Response<api::UpdateNotificationEntryResponse>, Status> {
-        let (user, sees_secrets) = (caller::of(&request), caller::sees_private(&request));
+        let sees_secrets = caller::sees_private(&request);
         let api::UpdateNotificationEntryRequest { kind, name, settings, digest } = request.into_inner();
         let edit = Edit { action: Action::Update, kind, name, settings: sorted(settings), sees_secrets };
-        self.edit(edit, &digest, &user).await?;
+        self.edit(edit, &digest).await?;
         Ok(Response::new(api::UpdateNotificationEntryResponse {}))
     }
 
@@ -120,10 +120,10 @@ impl NotificationService for Notifier {
         &self,
         request: Request<api::DeleteNotificationEntryRequest>,
     ) -> Result<Response<api::DeleteNotificationEntryResponse>, Status> {
-        let (user, sees_secrets) = (caller::of(&request), caller::sees_private(&request));
+        let sees_secrets = caller::sees_private(&request);
         let api::DeleteNotificationEntryRequest { kind, name, digest } = request.into_inner();
         let edit = Edit { action: Action::Delete, kind, name, settings: BTreeMap::new(), sees_secrets };
-        self.edit(edit, &digest, &user).await?;
+        self.edit(edit, &digest).await?;
         Ok(Response::new(api::DeleteNotificationEntryResponse {}))
     }
 

@@ -1,15 +1,12 @@
 //! Reads and writes the two files in the config store, always as a pair.
 
-use std::time::Duration;
-
 use quorate_client::{ConfigStore, Error, Transaction};
-use quorate_daemon::{caller::CALLER_HEADER, client::deadline, status::plain};
+use quorate_daemon::status::plain;
 use quorate_formats::{
     datacenter::DatacenterConfig,
     paths::{DATACENTER_CFG, USER_CFG},
     users::{Line, UserConfig},
 };
-use quorate_proto::config::v1::TransactRequest;
 use quorate_types::Reason;
 use sha2::{Digest as _, Sha256};
 use tonic::{Code, Status};
@@ -23,7 +20,6 @@ use crate::{
 pub(crate) const PATHS: [&str; 4] = [PUBLIC_PATH, PRIVATE_PATH, USER_CFG, DATACENTER_CFG];
 /// Attempts of a read or a change while others write the files.
 const ATTEMPTS: usize = 16;
-const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Snapshot {
     pub(crate) sources: Sources,
@@ -70,8 +66,8 @@ impl Snapshot {
             .encode(&Sha256::digest(format!("{} {}", self.private_version, self.sources.public)))
     }
 
-    /// Replaces the files in the name of `user`, if neither has changed.
-    pub(crate) async fn replace(&self, store: &ConfigStore, new: Sources, user: &str) -> Result<(), Error> {
+    /// Replaces the files if neither has changed.
+    pub(crate) async fn replace(&self, store: &ConfigStore, new: Sources) -> Result<(), Error> {
         let mut transaction = Transaction::default();
         transaction.put(PUBLIC_PATH, new.public, Some(self.public_version));
         // Written even if equal, so that the digest does not confirm a guessed password.
@@ -79,13 +75,7 @@ impl Snapshot {
             store.ensure_dir("priv").await?;
             transaction.put(PRIVATE_PATH, new.private, Some(self.private_version));
         }
-        let request =
-            TransactRequest { operations: transaction.into_operations(), ..TransactRequest::default() };
-        let mut request = deadline(request, WRITE_TIMEOUT);
-        if let Ok(user) = user.parse() {
-            request.metadata_mut().insert(CALLER_HEADER, user);
-        }
-        store.config_client().transact(request).await?;
+        store.transact(transaction).await?;
         Ok(())
     }
 }

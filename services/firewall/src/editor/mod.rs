@@ -12,13 +12,9 @@ use firewall_core::{
     macros,
     validate::{Owner, validate},
 };
-use quorate_client::{ConfigStore, Contention, Timeouts, Transaction};
-use quorate_daemon::{caller::CALLER_HEADER, client::deadline};
+use quorate_client::{ConfigStore, Contention, Transaction};
 use quorate_formats::paths;
-use quorate_proto::{
-    config::v1::{EntryKind, TransactRequest},
-    firewall::v1 as api,
-};
+use quorate_proto::{config::v1::EntryKind, firewall::v1 as api};
 use quorate_types::{GuestKind, Vmid};
 use tokio::sync::{Mutex, Semaphore};
 use tonic::Status;
@@ -117,8 +113,8 @@ impl Editor {
         .await
     }
 
-    /// Applies the edits. The store's history names `caller` as their author.
-    pub(crate) async fn edit(&self, request: api::EditRulesRequest, caller: &str) -> Result<(), Status> {
+    /// Applies the edits.
+    pub(crate) async fn edit(&self, request: api::EditRulesRequest) -> Result<(), Status> {
         let api::EditRulesRequest { path, edits, ignore_references } = request;
         if edits.len() > EDITS_MAX {
             return Err(Error::Field { field: "edits", reason: format!("the limit is {EDITS_MAX}") }.into());
@@ -128,12 +124,7 @@ impl Editor {
         loop {
             let _turn = self.turn.lock().await;
             let Some(transaction) = self.plan(&path, edits.clone(), ignore_references).await? else { break };
-            let request = TransactRequest { operations: transaction.into_operations(), ..Default::default() };
-            let mut request = deadline(request, Timeouts::default().write);
-            if let Ok(caller) = caller.parse() {
-                request.metadata_mut().insert(CALLER_HEADER, caller);
-            }
-            match self.store.config_client().transact(request).await.map_err(quorate_client::Error::from) {
+            match self.store.transact(transaction).await {
                 Ok(_) => break,
                 Err(error) if error.is_conflict() && contention.retry().await => {}
                 Err(error) => return Err(error.into()),

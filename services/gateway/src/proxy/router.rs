@@ -25,7 +25,7 @@ use http::{
     header::{AUTHORIZATION, COOKIE},
     request::Parts,
 };
-use quorate_daemon::{Metrics, rpc::server::ServerLayer, server::Boxed};
+use quorate_daemon::{Metrics, caller::as_author, rpc::server::ServerLayer, server::Boxed};
 use quorate_formats::access::Privileges;
 use quorate_types::NodeName;
 use tonic::{Code, Status, body::Body, transport::server::UdsConnectInfo};
@@ -297,7 +297,11 @@ impl ProxyState {
                     local::forward(&self.node.daemons, daemon, request.map(Body::new), name, public);
                 response.await.map(AxumBody::new)
             }
-            (None, None) => self.own.clone().oneshot(request).await.unwrap_or_else(|never| match never {}),
+            (None, None) => {
+                let response =
+                    as_author(crate::auth::ascii_name(name).into_owned(), self.own.clone().oneshot(request));
+                response.await.unwrap_or_else(|never| match never {})
+            }
         }
     }
 

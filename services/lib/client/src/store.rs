@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_daemon::{
-    Root,
+    Root, caller,
     client::{DEADLINE, DaemonChannel, daemon_channel, deadline},
 };
 use quorate_proto::config::v1::{
@@ -78,7 +78,8 @@ pub fn is_writable(status: &GetStatusResponse) -> bool {
 /// A client of configd; cheap to clone. Paths are relative to `/etc/pve`.
 ///
 /// Reads come from the replica behind the channel and may be stale unless they are linearizable. Writes need quorum and
-/// are never retried here. An expected version of 0 means that the file must not exist.
+/// are never retried here. An expected version of 0 means that the file must not exist. The history records a write under the
+/// current [author](caller::author).
 #[derive(Clone)]
 pub struct ConfigStore {
     channel: DaemonChannel,
@@ -174,7 +175,7 @@ impl ConfigStore {
             request_id: Bytes::new(),
             make_parents: true,
         };
-        let response = calls::put(self, deadline(request, self.timeouts.write)).await;
+        let response = calls::put(self, self.write_request(request)).await;
         Ok(version_of(self.required(response)?.entry))
     }
 
@@ -197,7 +198,7 @@ impl ConfigStore {
     pub async fn delete(&self, path: &str, expected: Option<u64>) -> Result<bool, Error> {
         let request =
             DeleteRequest { path: path.to_owned(), expected_version: expected, request_id: Bytes::new() };
-        let response = calls::delete(self, deadline(request, self.timeouts.write)).await;
+        let response = calls::delete(self, self.write_request(request)).await;
         Ok(self.optional(response)?.is_some())
     }
 
@@ -218,7 +219,7 @@ impl ConfigStore {
             request_id: Bytes::new(),
             sync_timeout_ms: sync_timeout.as_millis().try_into().unwrap_or(u32::MAX),
         };
-        self.required(calls::transact(self, deadline(request, self.timeouts.write)).await)
+        self.required(calls::transact(self, self.write_request(request)).await)
     }
 
     /// Sets a file's modification time while the replica is a learner, and returns the file's content at that point. `None` if no
@@ -231,7 +232,7 @@ impl ConfigStore {
     /// Creates a directory and its missing parents, like `mkdir -p`.
     pub async fn create_dir_all(&self, path: &str) -> Result<(), Error> {
         let request = MkdirRequest { path: path.to_owned(), parents: true, request_id: Bytes::new() };
-        self.required(calls::mkdir(self, deadline(request, self.timeouts.write)).await).map(drop)
+        self.required(calls::mkdir(self, self.write_request(request)).await).map(drop)
     }
 
     /// Like [`Self::create_dir_all`], but makes no write request if the replica already has the directory.
@@ -376,6 +377,10 @@ impl ConfigStore {
         version: u64,
     ) -> Watch<Changes> {
         Watch::store(self.config_client(), prefixes.into_iter().map(Into::into).collect(), Some(version))
+    }
+
+    fn write_request<T>(&self, message: T) -> Request<T> {
+        caller::authored(deadline(message, self.timeouts.write))
     }
 
     fn required<T>(&self, response: Result<Response<T>, Status>) -> Result<T, Error> {

@@ -9,12 +9,15 @@
 //!
 //! The gateway knows who calls and says so in the header [`CALLER_HEADER`], which it takes from nobody. A daemon believes
 //! it only from a process of its own user.
+//!
+//! While a daemon serves a call, that caller is the [`author`] of its writes to the config store.
 
 use std::collections::BTreeMap;
 
 use nix::unistd::{Uid, User};
 use parking_lot::Mutex;
-use tonic::Request;
+use tokio::{net::unix::UCred, task::futures::TaskLocalFuture};
+use tonic::{Request, transport::server::UdsConnectInfo};
 
 use crate::server::peer_credentials;
 
@@ -68,13 +71,47 @@ pub fn local(uid: u32, pid: Option<i32>) -> String {
 /// Who makes this call over a Unix socket; empty if that is not known.
 #[must_use]
 pub fn of<T>(request: &Request<T>) -> String {
-    let Some(peer) = peer_credentials(request) else { return String::new() };
-    let trusted = peer.uid() == nix::unistd::geteuid().as_raw();
-    let name = request.metadata().get(CALLER_HEADER).and_then(|name| name.to_str().ok());
-    match name.filter(|name| trusted && !name.is_empty()) {
+    named(
+        peer_credentials(request),
+        request.metadata().get(CALLER_HEADER).and_then(|name| name.to_str().ok()),
+    )
+}
+
+/// Like [`of`], for a request that has not been decoded yet.
+pub(crate) fn of_http<B>(request: &http::Request<B>) -> String {
+    let peer = request.extensions().get::<UdsConnectInfo>().and_then(|socket| socket.peer_cred);
+    named(peer, request.headers().get(CALLER_HEADER).and_then(|name| name.to_str().ok()))
+}
+
+fn named(peer: Option<UCred>, claimed: Option<&str>) -> String {
+    let Some(peer) = peer else { return String::new() };
+    match claimed.filter(|name| !name.is_empty() && peer.uid() == nix::unistd::geteuid().as_raw()) {
         Some(name) => name.to_owned(),
         None => local(peer.uid(), peer.pid()),
     }
+}
+
+tokio::task_local! {
+    static AUTHOR: String;
+}
+
+/// Runs a future whose writes to the config store are recorded under this name. A task that it spawns does not inherit the name.
+pub fn as_author<F: Future>(name: String, future: F) -> TaskLocalFuture<String, F> {
+    AUTHOR.scope(name, future)
+}
+
+/// The name under which the running code writes to the config store; empty for a daemon's own work.
+#[must_use]
+pub fn author() -> String {
+    AUTHOR.try_with(String::clone).unwrap_or_default()
+}
+
+/// Names the current [`author`] in a request to this node's configd. The name grants nothing.
+pub fn authored<T>(mut request: Request<T>) -> Request<T> {
+    if let Some(name) = Some(author()).filter(|name| !name.is_empty()).and_then(|name| name.parse().ok()) {
+        request.metadata_mut().insert(CALLER_HEADER, name);
+    }
+    request
 }
 
 /// The node that makes this call with its certificate; `None` for any other caller.
@@ -104,5 +141,13 @@ mod tests {
         let mut request = Request::new(());
         request.metadata_mut().insert(CALLER_HEADER, "node:hp2".parse().expect("a value"));
         assert_eq!(of(&request), "");
+    }
+
+    #[tokio::test]
+    async fn a_write_names_the_innermost_author_and_a_daemons_own_names_none() {
+        let named = || authored(Request::new(())).metadata().get(CALLER_HEADER).cloned();
+        let nested = as_author("node:hp2".to_owned(), as_author("al@pve".to_owned(), async { named() }));
+        assert_eq!(nested.await.expect("a header"), "al@pve");
+        assert_eq!([named(), as_author(String::new(), async { named() }).await], [None, None]);
     }
 }

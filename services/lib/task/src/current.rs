@@ -1,7 +1,10 @@
 //! The user and the task of the running code. Outside a task, logging does nothing and the user is root.
 
 use quorate_client::{ConfigStore, Priority};
-use quorate_daemon::client::{DEADLINE, deadline};
+use quorate_daemon::{
+    caller,
+    client::{DEADLINE, deadline},
+};
 use quorate_proto::config::v1::AppendLogRequest;
 use tokio::task::futures::TaskLocalFuture;
 use tokio_util::sync::CancellationToken;
@@ -19,8 +22,13 @@ tokio::task_local! {
     static SCOPE: Scope;
 }
 
-fn scoped<F: Future>(user: String, task: Option<Task>, future: F) -> TaskLocalFuture<Scope, F> {
-    SCOPE.scope(Scope { user, task }, future)
+/// The user is also the author of the future's writes to the config store.
+fn scoped<F: Future>(
+    user: String,
+    task: Option<Task>,
+    future: F,
+) -> TaskLocalFuture<String, TaskLocalFuture<Scope, F>> {
+    caller::as_author(user.clone(), SCOPE.scope(Scope { user, task }, future))
 }
 
 impl Task {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use prost_types::Any;
+use quorate_daemon::caller::as_author;
 use quorate_state::Newer;
 use quorate_task::Recorder;
 use quorate_types::Reason;
@@ -294,6 +295,7 @@ impl Runner {
     /// Runs a procedure in a task of its own, which contains a panic, and records its outcome.
     fn supervise(&self, context: Context, run: impl Future<Output = Result<Any>> + Send + 'static) {
         let (runner, shutdown) = (self.clone(), self.0.shutdown.clone());
+        let run = as_author(context.user().to_owned(), run);
         let task = tokio::spawn(shutdown.run_until_cancelled_owned(run).in_current_span());
         tokio::spawn(async move {
             let result = match task.await {

@@ -1,4 +1,4 @@
-//! Middleware for incoming calls: span, parent from `traceparent`, duration, status and size limits.
+//! Middleware for incoming calls: span, parent from `traceparent`, duration, status, size limits and the author of writes.
 
 use std::{
     convert::Infallible,
@@ -14,7 +14,10 @@ use tower::{Layer, Service};
 use tracing::{Instrument as _, Span};
 
 use super::{body, call::Call, metrics::RpcMetrics, names, oversize};
-use crate::trace_context::{self, BACKGROUND, TRACEPARENT};
+use crate::{
+    caller,
+    trace_context::{self, BACKGROUND, TRACEPARENT},
+};
 
 /// Adds tracing, metrics and size limits to a gRPC service.
 #[derive(Debug, Clone)]
@@ -65,12 +68,13 @@ where
         if let Err(status) = oversize::check_metadata(&request) {
             return Box::pin(std::future::ready(Ok(body::watch(call, status.into_http()))));
         }
+        let author = caller::of_http(&request);
         let future = span.in_scope(|| self.inner.call(request));
         let future = async move {
             let response = future.await?;
             Ok(body::watch(call, response.map(Body::new)))
         };
-        Box::pin(future.instrument(span))
+        Box::pin(caller::as_author(author, future).instrument(span))
     }
 }
 
