@@ -107,11 +107,14 @@ class System(unittest.TestCase):
 
         install(current="1:2~b")
         self.assertEqual(pending(), [])
+        [file] = self.get("apt/repositories", role="PVEAuditor")["files"]
+        self.assertEqual((file["file-type"], file["repositories"][0]["Suites"]), ("list", ["./"]))
+        self.assertLessEqual({one["CurrentState"] for one in self.get("apt/versions")}, {"Installed"})
         write(self.dir / "etc/apt/sources.list", "nonsense\n")
         self.fails(500, "Malformed line 1", "apt/update")
 
     def test_2_each_route_needs_its_privilege(self):
-        for path in ("services", "disks/list", "apt/update", "journal", "syslog", "report"):
+        for path in ("services", "disks/list", "apt/update", "apt/versions", "apt/repositories", "journal", "syslog", "report"):
             self.fails(403, "Sys", path, role="PVEVMUser")
         self.fails(403, "Sys.Audit", "disks/smart", role="PVEVMUser", disk="x")
         for path in ("journal", "syslog", "report"):
@@ -181,7 +184,7 @@ class System(unittest.TestCase):
             "\n[old]\ncipassword: @\ndescription: @\n",
             "nodes/hp2/lxc/101.conf": "hostname: box\nenv: A=@\nlxc.environment: B=@\n",
             "nodes/hp2/config": "#@\n",
-            "datacenter.cfg": "#@\nkeyboard: de\nmalformed @\nhttp_proxy: http://127.0.0.1/@\n",
+            "datacenter.new": "#@\nkeyboard: de\nmalformed @\nhttp_proxy: http://127.0.0.1/@\n",
             "storage.cfg": "cifs: nas\n\tserver 127.0.0.1\n\tshare s\n\tdisable\n\tpassword @\n\toptions pass=@\n",
             "jobs.cfg": "vzdump: j\n\tschedule daily\n\tenabled 0\n\tall 1\n\tcomment @\n\tnotes-template @\n",
             "notifications.cfg": "webhook: w\n\turl http://127.0.0.1/@\n\tmethod post\n\tdisable 1\n",
@@ -192,6 +195,8 @@ class System(unittest.TestCase):
         }
         for path, text in files.items():
             self.cluster.pvecm("hp2", "cfg", "put", "--parents", path, stdin=text.replace("@", SECRET))
+        # A direct write of the malformed line would be rejected.
+        self.cluster.pvecm("hp2", "cfg", "mv", "datacenter.new", "datacenter.cfg")
         for path, text in {
             "etc/quorate/node.toml": f"update_command = 'true {SECRET}'\n",
             "etc/corosync/corosync.conf": f"# {SECRET}\ntotem {{\n  key: {SECRET}\n}}\n",

@@ -101,9 +101,9 @@ pub enum Error {
     /// This node's ring could not run with it.
     #[error("corosync.conf was rejected, nothing was changed: {0}")]
     ConfNotRunnable(String),
-    /// The write would add an invalid line to a firewall file.
+    /// The write would add an invalid line to `user.cfg`, `datacenter.cfg` or a firewall file.
     #[error("{0}; nothing was changed")]
-    FirewallRejected(String),
+    InvalidLine(quorate_formats::invalid_lines::InvalidLine),
     /// A request id has the wrong length.
     #[error("invalid request ID: expected 16 bytes, got {0}")]
     RequestId(usize),
@@ -193,7 +193,7 @@ impl Error {
             Self::ConfRejected(_) | Self::ConfNotRunnable(_) => {
                 (FailedPrecondition, Reason::ConfigurationInvalid)
             }
-            Self::FirewallRejected(_) => (InvalidArgument, Reason::FirewallEditInvalid),
+            Self::InvalidLine(line) => (InvalidArgument, line.reason),
             Self::StoreDirectory { .. } => (Internal, Reason::TreeNotSetAside),
             Self::Stopped => (Unavailable, Reason::Stopped),
             Self::Path { .. } | Self::Shadowed { .. } => (InvalidArgument, Reason::PathInvalid),

@@ -8,7 +8,7 @@ use quorate_daemon::{
     caller,
     timeout::{self, GRPC_TIMEOUT},
 };
-use quorate_formats::firewall;
+use quorate_formats::invalid_lines;
 use quorate_proto::config::v1::{
     DeleteRequest, DeleteResponse, Entry, EntryKind, GetRequest, GetResponse, GetStatusRequest,
     GetStatusResponse, ListRequest, ListResponse, MkdirRequest, MkdirResponse, PutRequest, PutResponse,
@@ -212,15 +212,17 @@ impl ConfigService for Grpc {
         let must_exist = request.expected_version.is_some_and(|version| version > 0);
         let parent = if request.make_parents && !must_exist { path.parent() } else { None };
         let stored = read::get(&self.view.tree(), &path).map(|(_, content)| content).unwrap_or_default();
-        if let Some(problem) = firewall::added_error(path.as_str(), &stored, &request.content) {
-            return Err(Error::FirewallRejected(problem.to_string()).into());
-        }
+        // A session has read the file with its secrets masked.
+        let invalid = invalid_lines::added(path.as_str(), &access.content(&path, stored), &request.content);
         let operation = Operation::Put {
             path,
             expect: transact::expect(request.expected_version),
             content: request.content,
         };
         let operation = self.authorize(access, operation)?;
+        if let Some(line) = invalid {
+            return Err(Error::InvalidLine(line).into());
+        }
         let context = WriteContext { id, deadline, caller: &caller };
         let (_, entry) = match parent {
             Some(parent) => self.commit_with_parents(operation, &parent, context).await?,

@@ -42,7 +42,7 @@ const ROWS: &[Row<'_>] = &[
         id: "USER_CFG_INVALID",
         reason: "invalid lines: 1",
         node: 3,
-        fault: "echo acl:/vms:@ops:NoAccess: | pvecm cfg put user.cfg",
+        fault: "echo acl:/vms:@ops:NoAccess: | pvecm cfg put user.new && pvecm cfg mv user.new user.cfg",
         remedy: &[Step::Manual("remove them", "pvecm cfg rm user.cfg")],
     },
     Row {

@@ -43,12 +43,14 @@ async fn a_cluster_without_link_0_takes_abbreviations_domain_names_and_warns_of_
     lab.settled(&lab.all()).await;
 
     let mistake = "datacenter.cfg: migration: a migration network needs the type in front";
-    let put = cli::pipe(
-        second,
-        "keyboard: de\nmigration: network=10.1.2.0/24\n",
-        &["cfg", "put", "datacenter.cfg"],
-    )
-    .await;
+    let (file, arguments) =
+        ("keyboard: de\nmigration: network=10.1.2.0/24\n", ["cfg", "put", "datacenter.cfg"]);
+    let put = cli::pipe(second, file, &arguments).await;
+    let rejection = "datacenter.cfg:2: migration: a migration network needs the type in front";
+    assert!(put.code != Some(0) && put.err.contains(rejection), "{put:?}");
+    // An invalid line that is already stored draws a warning, and blocks no other change.
+    cli::put_by_rename(second, "datacenter.cfg", file).await;
+    let put = cli::pipe(second, &file.replace("keyboard: de", "keyboard: fr"), &arguments).await;
     assert!(put.out.contains("bytes") && put.err.starts_with(&format!("warning: {mistake}")), "{put:?}");
     assert_eq!(put.err.lines().count(), 1, "{put:?}");
     until_prints(first, &["doctor"], mistake).await;

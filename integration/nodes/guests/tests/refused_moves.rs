@@ -167,7 +167,7 @@ async fn nothing_moves_over_a_network_without_a_type_or_without_quorum() {
     let process = pid(first, "100").await;
     let arguments = ["migrate", "100", "hp2", "--online", "--with-local-disks"];
 
-    cli::put(first, "datacenter.cfg", "migration: network=10.1.2.0/24\n").await;
+    cli::put_by_rename(first, "datacenter.cfg", "migration: network=10.1.2.0/24\n").await;
     let why = refused(first, &arguments, "DATACENTER_CFG_INVALID").await;
     assert!(why.contains("needs the type in front"), "{why}");
     cli::put(first, "datacenter.cfg", "migration: secure\n").await;

@@ -9,10 +9,13 @@ use crate::{
     paths::DATACENTER_CFG,
     settings::{self, DATACENTER, Finding, Support, Values, excerpt},
     syntax::{
-        key_value::KeyValueFile,
+        key_value::{KeyValueFile, Line},
         property::{self, Properties, PropertyError},
     },
 };
+
+/// The effect of an invalid value of `migration`, as the end of a finding.
+const MIGRATIONS_FAIL: &str = "; migrations fail until this is corrected";
 
 /// The file. Values are validated when they are read, so an error in one option does not affect the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -139,11 +142,9 @@ pub(crate) fn check(text: &str) -> Vec<Finding> {
     let value = config.get(KEY);
     let of_table = value.map(|value| DATACENTER.check(KEY, value)).unwrap_or_default();
     let of_reader = match (config.migration(), value) {
-        (Err(error), _) => Some(Finding::invalid(
-            KEY,
-            Support::Rejected,
-            format!("{error}; migrations fail until this is corrected"),
-        )),
+        (Err(error), _) => {
+            Some(Finding::invalid(KEY, Support::Rejected, format!("{error}{MIGRATIONS_FAIL}")))
+        }
         (Ok(_), Some(value))
             if !has_options(value) || property::parts(value).any(|part| part.value.is_empty()) =>
         {
@@ -177,6 +178,17 @@ pub fn mistakes(content: &[u8]) -> Vec<String> {
         .filter(|found| !is_valid(found))
         .map(text)
         .collect()
+}
+
+/// The first [mistake](mistakes) in one line, without the effect that it would have if it were stored.
+pub(crate) fn fault(line: &str) -> Option<String> {
+    let mistake = mistakes(line.as_bytes()).into_iter().next()?;
+    let cause = mistake.strip_prefix(DATACENTER_CFG).unwrap_or(&mistake).trim_start_matches(": ");
+    let cause = cause.trim_end_matches(MIGRATIONS_FAIL).trim_end_matches(" is ignored");
+    Some(match Line::parse(line).entry() {
+        Some((key, "")) => format!("{}: the value is empty; remove the line", excerpt(key)),
+        _ => cause.replacen("ignored: ", "", 1).trim_end_matches(", which").to_owned(),
+    })
 }
 
 impl fmt::Display for DatacenterConfig {

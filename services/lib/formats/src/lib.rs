@@ -28,6 +28,7 @@
 //! | [`migration`], [`migration_network`] | `migrations/VMID.json`; a node's address for migrations |
 //! | [`replication`] | `replication.cfg`, and the records of its jobs |
 //! | [`settings`] | which keys of these files are implemented, ignored or rejected |
+//! | [`invalid_lines`] | the lines that a write may not add to `user.cfg`, `datacenter.cfg` or a firewall file |
 //! | [`cidr`], [`version`] | networks; versions of Quorate, QEMU and machine types |
 
 pub mod access;
@@ -41,6 +42,7 @@ pub mod firewall;
 pub mod floating_address;
 pub mod guest;
 pub mod ha;
+pub mod invalid_lines;
 pub mod jobs;
 pub mod limits;
 pub mod migration;

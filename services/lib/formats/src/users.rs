@@ -268,6 +268,30 @@ impl Line {
     }
 }
 
+/// The fault of a line that is invalid, or that is skipped although it is not a comment.
+pub(crate) fn fault(record: &Record) -> Option<String> {
+    let text = record.text();
+    match Line::parse(record) {
+        Line::Invalid(_) => {}
+        Line::Irrelevant if !text.is_empty() && !text.starts_with('#') => {}
+        _ => return None,
+    }
+    let form = match record::fields(&text).next() {
+        Some("user") => "user:NAME@REALM:ENABLED:EXPIRES:FIRST_NAME:LAST_NAME:EMAIL:COMMENT:KEYS:",
+        Some("token") => "token:NAME@REALM!TOKEN:EXPIRES:PRIVSEP:COMMENT:",
+        Some("group") => "group:NAME:USERS:COMMENT:",
+        Some("role") => "role:NAME:PRIVILEGES:",
+        Some("pool") => "pool:NAME:COMMENT:VMIDS:STORAGES:",
+        Some("acl") => "acl:PROPAGATE:PATHS:NAME@REALM,@GROUP:ROLES:",
+        _ => {
+            return Some(
+                "invalid line: expected one beginning with user, token, group, role, pool or acl".to_owned(),
+            );
+        }
+    };
+    Some(format!("invalid line: expected '{form}'"))
+}
+
 impl UserConfig {
     /// Reads the file. This cannot fail: invalid lines are kept.
     #[must_use]

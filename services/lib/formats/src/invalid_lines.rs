@@ -1,0 +1,91 @@
+//! Finds the invalid line that a write would add to a file of `/etc/pve`.
+//!
+//! Invalid lines that the file already has may stay, so that they block no other change and can be repaired one at a time.
+
+use std::collections::BTreeSet;
+
+use quorate_types::Reason;
+
+use crate::{
+    datacenter, firewall,
+    paths::{DATACENTER_CFG, USER_CFG},
+    syntax::record::{self, Record},
+    users,
+};
+
+/// A line that the reader of its file cannot use.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct InvalidLine {
+    /// The reason of the rejection, which depends on the file.
+    pub reason: Reason,
+    /// The path, the line number and the cause.
+    pub message: String,
+}
+
+/// The first invalid line of `written` that `stored` lacks. `None` also for a file whose lines are not validated.
+#[must_use]
+pub fn added(path: &str, stored: &[u8], written: &[u8]) -> Option<InvalidLine> {
+    let (reason, fault): (_, fn(&Record) -> Option<String>) = match path {
+        USER_CFG => (Reason::UserCfgInvalid, users::fault),
+        DATACENTER_CFG => (Reason::DatacenterCfgInvalid, |line| datacenter::fault(&line.text())),
+        _ => {
+            let message = firewall::added_error(path, stored, written)?.to_string();
+            return Some(InvalidLine { reason: Reason::FirewallEditInvalid, message });
+        }
+    };
+    let known: BTreeSet<String> = record::parse(stored).iter().map(Record::text).collect();
+    (1..).zip(record::parse(written)).filter(|(_, line)| !known.contains(&line.text())).find_map(
+        |(number, line)| Some(InvalidLine { reason, message: format!("{path}:{number}: {}", fault(&line)?) }),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rejection(path: &str, stored: &str, written: &str) -> String {
+        added(path, stored.as_bytes(), written.as_bytes()).map(|line| line.message).unwrap_or_default()
+    }
+
+    #[test]
+    fn a_new_invalid_line_is_named_and_a_stored_one_may_stay() {
+        for (path, valid, invalid, cause) in [
+            (USER_CFG, "user:al@pve:1:0::::::", "acl:1:/vms/100:admin@pve", "expected 'acl:PROPAGATE:PATHS:"),
+            (USER_CFG, "# note", "token:al@pve!ci:soon:1::", "expected 'token:"),
+            (USER_CFG, "", "usr:al@pve:1:0::::::", "beginning with user, token, group, role, pool or acl"),
+            (
+                DATACENTER_CFG,
+                "keyboard: de",
+                "ha: shutdown_policy=migrat",
+                "invalid value 'shutdown_policy=migrat'",
+            ),
+            (DATACENTER_CFG, "# note", "migraton: secure", "unknown key; did you mean 'migration'?"),
+            (DATACENTER_CFG, "", "migration: network=10.1.2.0/24", "needs the type in front"),
+            (DATACENTER_CFG, "", "keyboard de", "expected 'key: value'"),
+            ("firewall/100.fw", "[RULES]", "IN ALLOW -p tcp", ""),
+        ] {
+            let file = format!("{valid}\n{invalid}\n");
+            let message = rejection(path, valid, &file);
+            assert!(
+                message.starts_with(&format!("{path}:2: ")) && message.contains(cause),
+                "{invalid}: {message}"
+            );
+            assert!(!message.contains("ignored"), "a rejected line is not ignored: {message}");
+            assert_eq!(rejection(path, &file, &format!("# more\r\n{valid}\r\n{invalid}\r\n")), "");
+            assert_eq!(rejection(&format!("{path}.new"), "", &file), "");
+        }
+    }
+
+    #[test]
+    fn valid_lines_are_accepted_even_if_they_have_no_effect() {
+        let options = "max_workers: 2\nfencing: hardware\nmac_prefix: 02:aa\nha: lease=10\nnext-id: lower=100,upper=107\n\
+            bwlimit: default=1,migration=9216\nreplication: network=10.1.2.0/24\ncatalog_mirror: http://127.0.0.1:1\n\
+            crs: ha=static,ha-auto-rebalance=1,ha-auto-rebalance-hold-duration=0\nhttp_proxy: http://127.0.0.1:1\n\
+            placement: memory-overcommit=200,require-failover-capacity=1\n";
+        assert_eq!(rejection(DATACENTER_CFG, "", options), "");
+        let users = "user:di@pve:1:0:::::x:\ntoken:di@pve!ci:0:1::\ngroup:ops:di@pve::\nrole:Look:VM.Audit:\n\
+            pool:web::100::\nacl:1:/:di@pve,@ops:Administrator:\n";
+        assert_eq!(rejection(USER_CFG, "", users), "");
+    }
+}
