@@ -129,9 +129,10 @@ async fn user_text_stays_text_and_bad_input_names_its_key() {
     for text in
         ["no", "0o17", "1_000", "2024-01-01", "a: {b: c}", "\"a\\n\" #b", "*a", "|", "é\u{85}users: []\t'"]
     {
-        done(node, &["set", "100", "--ciuser", text, "--cipassword", text]).await;
+        let user = text.replace(':', "");
+        done(node, &["set", "100", "--ciuser", &user, "--cipassword", text]).await;
         let expected = json!({
-            "hostname": "123", "fqdn": "123", "manage_etc_hosts": true, "user": text, "password": text,
+            "hostname": "123", "fqdn": "123", "manage_etc_hosts": true, "user": user, "password": text,
             "ssh_authorized_keys": [key], "chpasswd": { "expire": false }, "users": ["default"], "package_upgrade": true,
         });
         assert_eq!(yaml(node, &qm_line(node, "cloudinit dump 100 user").await).await, expected);
@@ -146,6 +147,7 @@ async fn user_text_stays_text_and_bad_input_names_its_key() {
     let before = qm_line(node, "config 100").await;
     for (key, value) in [
         ("ciuser", "a\nruncmd: [b]"),
+        ("ciuser", "admin:secret"),
         ("cipassword", "a".repeat(512).as_str()),
         ("nameserver", "192.0.2.1 'a"),
         ("ipconfig0", "ip=192.0.2.5"),

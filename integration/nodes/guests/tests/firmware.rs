@@ -6,7 +6,7 @@ use std::{
     process::Command,
 };
 
-use cluster_tests::{Lab, scenarios, wait};
+use cluster_tests::{Lab, cli, scenarios, wait};
 use guest_tests::{
     counted, create, create_qcow2, done, has_qemu, pid, printed, qm_line, qmp, refused, run_ok, setting,
 };
@@ -84,7 +84,11 @@ async fn a_tpm_keeps_its_identity_through_migration_snapshot_and_backup() {
     refused(node, &["set", "100", "--tpmstate0", &volume], "KEY_INVALID").await;
 
     // A start that fails after swtpm has started leaves none behind.
-    qm_line(node, "set 100 --cpu Pentium9").await;
+    refused(node, &["set", "100", "--cpu", "Pentium9"], "KEY_INVALID").await;
+    qm_line(node, "set 100 --cpu pentium3").await;
+    let path = "nodes/hp1/qemu-server/100.conf";
+    let config = cli::done(node, &["cfg", "get", path]).await;
+    cli::put(node, path, &config.replace("pentium3", "Pentium9")).await;
     refused(node, &["start", "100"], "QEMU_FAILED").await;
     assert!(!swtpm_runs(node));
     qm_line(node, "set 100 --delete cpu").await;

@@ -86,7 +86,12 @@ async fn a_guest_is_made_started_changed_stopped_and_removed() {
 
     // A reboot applies pending changes, and leaves the guest running if they would not start.
     let process = pid(node, "100").await;
-    done(node, &["set", "100", "--vcpus", "2", "--agent", "1"]).await;
+    refused(node, &["set", "100", "--vcpus", "2"], "KEY_INVALID").await;
+    done(node, &["set", "100", "--vcpus", "1"]).await;
+    let path = "nodes/hp1/qemu-server/100.conf";
+    let config = cli::done(node, &["cfg", "get", path]).await;
+    cli::put(node, path, &config.replace("vcpus: 1", "vcpus: 2")).await;
+    done(node, &["set", "100", "--agent", "1"]).await;
     refused(node, &["reboot", "100"], "CONFIG_MALFORMED").await;
     assert_eq!(pid(node, "100").await, process);
     done(node, &["set", "100", "--delete", "vcpus"]).await;
@@ -102,6 +107,33 @@ async fn a_guest_is_made_started_changed_stopped_and_removed() {
     assert!(!disk.exists());
     assert_eq!(done(node, &["list"]).await, "");
     assert!(!qm(node, &["config", "100"]).await.ok);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shutdown_that_a_stop_overrules_is_cancelled() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    cli::put(node, "storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tcontent images,snippets\n").await;
+    create(node, "100", &[]).await;
+    // The hookscript shows that the shutdown has begun. The guest that counts then ignores it.
+    let (snippets, begun) =
+        (node.root().as_path().join("var/lib/vz/snippets"), node.root().as_path().join("begun"));
+    std::fs::create_dir_all(&snippets).unwrap();
+    let script = format!("#!/bin/sh\n[ \"$2\" != pre-stop ] || touch {}\n", begun.display());
+    std::fs::write(snippets.join("hook"), script).unwrap();
+    std::fs::set_permissions(snippets.join("hook"), std::fs::Permissions::from_mode(0o755)).unwrap();
+    done(node, &["set", "100", "--hookscript", "local:snippets/hook"]).await;
+    done(node, &["start", "100"]).await;
+    let stop = async {
+        wait::until("the shutdown", async || begun.metadata().map(drop).map_err(|error| error.to_string()))
+            .await;
+        done(node, &["stop", "100"]).await;
+    };
+    let (said, ()) = tokio::join!(qm(node, &["shutdown", "100", "--timeout", "600"]), stop);
+    assert!(!said.ok && said.err.contains("the shutdown of guest 100 was cancelled by a stop"), "{said:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

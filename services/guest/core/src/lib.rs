@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`admission`] | whether an operation on a guest may begin |
 //! | [`command_line`] | QEMU's command line for a VM |
+//! | [`consistency`] | the changes with which a VM could not start |
 //! | [`live`] | the changes that a running VM can take |
 //! | [`tap`], [`balloon`] | a VM's ports on the host's bridges; automatic ballooning |
 //! | [`shared_directory`] | the directories that a VM gets through virtiofs |
@@ -21,6 +22,7 @@ pub mod archive;
 pub mod balloon;
 pub mod cloud_init;
 pub mod command_line;
+pub mod consistency;
 pub mod container;
 pub mod live;
 pub mod qmp;

@@ -64,6 +64,16 @@ pub async fn probe_cpu(cpu: &str) -> Option<String> {
     (!output.status.success()).then(|| lines.join("; "))
 }
 
+/// Whether the installed QEMU lists its CPU models without this one. If it cannot list them, the start decides.
+pub async fn lacks_cpu_model(model: &str) -> bool {
+    let Some(output) = probe(&["-cpu", "help"], "", PROBE_TIMEOUT).await else { return false };
+    // Older releases put `x86` in front of each name. The CPU flags follow the models, after a blank line.
+    let lines = output.stdout.lines().take_while(|line| !line.is_empty());
+    let names: Vec<&str> =
+        lines.filter_map(|line| line.split_whitespace().find(|word| *word != "x86")).collect();
+    names.contains(&"qemu64") && !names.contains(&model)
+}
+
 /// Why the QEMU that is installed now is too old, at all or for this machine type; `None`: it is not, or nobody knows.
 pub(crate) async fn check_qemu_version(machine_type: &str) -> Option<String> {
     let version = qemu_version().await?;
@@ -82,6 +92,18 @@ fn parse_qemu_version(output: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn qemu_knows_its_cpu_models_and_their_versions() {
+        if !test_support::skip::has_qemu() {
+            return;
+        }
+        for (model, is_unknown) in
+            [("Haswell", false), ("EPYC-v2", false), ("haswell", true), ("3dnow", true)]
+        {
+            assert_eq!(lacks_cpu_model(model).await, is_unknown, "{model}");
+        }
+    }
 
     #[tokio::test]
     async fn qemu_names_the_features_of_a_cpu_model_that_this_node_lacks() {

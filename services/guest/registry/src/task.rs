@@ -35,6 +35,8 @@ pub struct Tasks {
     are_restarts_ended: AtomicBool,
     /// The number of stop requests for each guest.
     stops: Mutex<BTreeMap<Vmid, u64>>,
+    /// The number of those that have ended a guest's process without waiting for a shutdown.
+    kills: Mutex<BTreeMap<Vmid, u64>>,
     pub(crate) running: Mutex<BTreeMap<Vmid, CancellationToken>>,
     /// The interrupted operations that still hold their guests, by ID.
     recovering: Mutex<BTreeMap<String, Vmid>>,
@@ -70,6 +72,7 @@ impl Tasks {
             restarts,
             are_restarts_ended: AtomicBool::new(false),
             stops: Mutex::default(),
+            kills: Mutex::default(),
             running: Mutex::default(),
             recovering: Mutex::default(),
         }
@@ -126,6 +129,16 @@ impl Tasks {
     pub fn note_stop(&self, vmid: Vmid) {
         *self.stops.lock().entry(vmid).or_default() += 1;
         self.forget_restart(vmid);
+    }
+
+    /// Notes that a stop is about to end a running guest, which overrules the shutdowns in progress.
+    pub fn note_kill(&self, vmid: Vmid) {
+        *self.kills.lock().entry(vmid).or_default() += 1;
+    }
+
+    /// The number of [kills](Self::note_kill) of a guest.
+    pub fn kill_count(&self, vmid: Vmid) -> u64 {
+        self.kills.lock().get(&vmid).copied().unwrap_or_default()
     }
 
     /// The number of [stops](Self::note_stop) of a guest.

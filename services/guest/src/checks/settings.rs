@@ -3,6 +3,8 @@
 //! A guest may already run with a rejected setting, since an earlier release started it or its file was edited. It is not lost for
 //! that: a start that only continues its life logs the rejection instead. Rejected pending changes stay pending.
 
+use guest_core::{command_line::cpu, consistency::Change};
+use guestd_registry::LoadedConfig;
 use quorate_client::Priority;
 use quorate_formats::{
     guest::{
@@ -16,6 +18,7 @@ use quorate_formats::{
         Sid,
         status::{self, ManagerStatus},
     },
+    settings::CPU_MODELS,
 };
 use quorate_proto::guest::v1::ConfigEntry;
 use quorate_types::{GuestKind, Vmid};
@@ -36,6 +39,24 @@ pub(crate) fn check(vmid: Vmid, kind: GuestKind, config: &VmConfig) -> Result<()
     Err(Error::setting(vmid)(KeyError { key: first.key.clone(), reason }))
 }
 
+/// Rejects a change with which a VM could not start on this node.
+pub(crate) async fn check_change(guests: &Guests, before: &VmConfig, after: &VmConfig) -> Result<(), Error> {
+    let change = Change::new(before, after);
+    change.check()?;
+    let Some(name) = change.new_cpu_type() else { return Ok(()) };
+    let custom_models = guests.store.get(CPU_MODELS.path).await?.map(|file| file.text()).unwrap_or_default();
+    match cpu::required_model(&name, &custom_models)? {
+        Some(model) if guestd_qemu::host::lacks_cpu_model(&model).await => {
+            let reason = format!(
+                "QEMU on node {} has no CPU model '{model}'; 'qemu-system-x86_64 -cpu help' lists its models",
+                guests.node
+            );
+            Err(KeyError::new("cpu", reason).into())
+        }
+        _ => Ok(()),
+    }
+}
+
 /// The warnings about keys that were just set.
 pub(crate) fn warnings_of(kind: GuestKind, entries: &[ConfigEntry]) -> Vec<String> {
     let found = entries.iter().flat_map(|entry| settings::of_entry(kind, &entry.key, &entry.value));
@@ -54,9 +75,7 @@ pub(crate) fn boot_warnings(config: &VmConfig, entries: &[ConfigEntry]) -> Vec<S
 /// Checks the settings of a guest that is about to start, and returns those without effect.
 pub(crate) async fn check_settings(
     guests: &Guests,
-    vmid: Vmid,
-    kind: GuestKind,
-    config: &VmConfig,
+    &LoadedConfig { vmid, kind, ref config, .. }: &LoadedConfig,
     for_ha: bool,
     was_running: bool,
 ) -> Result<Vec<Finding>, Error> {

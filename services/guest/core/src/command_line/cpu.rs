@@ -46,19 +46,13 @@ impl Flags {
 pub(super) fn option(vm: &Vm<'_>) -> Result<String, KeyError> {
     let own = vm.options("cpu");
     let name = own.get("cputype").unwrap_or(if vm.uses_kvm() { "kvm64" } else { "qemu64" });
-    let (name, custom) = match name.strip_prefix("custom-") {
-        Some(name) => {
-            let custom = custom_model(name, &vm.context.host.cpu_models)?;
-            (custom.get("reported-model").unwrap_or("kvm64").to_owned(), custom)
-        }
-        None => (name.to_owned(), Properties::default()),
-    };
+    let (name, custom) = resolve(name, &vm.context.host.cpu_models)?;
     let level = LEVELS.iter().position(|(level, _)| *level == name);
     let model = match name.as_str() {
         _ if level.is_some() => "qemu64".to_owned(),
         // An emulator has no host CPU to pass through.
         "host" if !vm.uses_kvm() => "max".to_owned(),
-        other => other.replace("Icelake-Client", "Icelake-Server"),
+        other => other.to_owned(),
     };
     let mut flags = default_flags(vm, &model);
     LEVELS[..level.map_or(0, |level| level + 1)].iter().for_each(|(_, added)| flags.add(added));
@@ -73,6 +67,24 @@ pub(super) fn option(vm: &Vm<'_>) -> Result<String, KeyError> {
         flags.add(vendor(&model));
     }
     Ok(std::iter::once(model).chain(flags.0.into_values()).collect::<Vec<_>>().join(","))
+}
+
+/// The model that QEMU must know for a CPU type; `None` if every QEMU has it. `custom_models` is the text of `cpu-models.conf`.
+///
+/// # Errors
+/// [`KeyError`] for a custom model that is missing or invalid.
+pub fn required_model(name: &str, custom_models: &str) -> Result<Option<String>, KeyError> {
+    let (model, _) = resolve(name, custom_models)?;
+    let is_level = LEVELS.iter().any(|(level, _)| *level == model);
+    Ok((!is_level && !matches!(model.as_str(), "host" | "max" | "kvm64" | "qemu64")).then_some(model))
+}
+
+/// The model or the level of a CPU type, with the options that a custom model adds.
+fn resolve(name: &str, custom_models: &str) -> Result<(String, Properties), KeyError> {
+    let custom = name.strip_prefix("custom-").map(|name| custom_model(name, custom_models)).transpose()?;
+    let model = custom.as_ref().map_or(name, |custom| custom.get("reported-model").unwrap_or("kvm64"));
+    // QEMU has dropped the client models.
+    Ok((model.replace("Icelake-Client", "Icelake-Server"), custom.unwrap_or_default()))
 }
 
 fn custom_model(name: &str, file: &str) -> Result<Properties, KeyError> {

@@ -37,24 +37,43 @@ pub struct HugePages {
 pub fn check_balloon(config: &VmConfig) -> Result<(), KeyError> {
     let mib = memory_mib(config);
     if config.number("balloon", 0) > mib {
-        return Err(KeyError::new("balloon", format!("it is more than the VM's memory ({mib} MiB)")));
+        let reason =
+            format!("it is more than the VM's memory ({mib} MiB); lower this minimum or raise the memory");
+        return Err(KeyError::new("balloon", reason));
     }
     Ok(())
 }
 
-pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<Vec<HugePages>, KeyError> {
-    let config = vm.config;
+/// Validates `hugepages` against `numa`.
+pub(crate) fn check_huge_pages(config: &VmConfig) -> Result<(), KeyError> {
+    if config.get("hugepages").is_some() && !config.flag("numa") {
+        return Err(KeyError::new("hugepages", "it needs 'numa: 1'"));
+    }
+    Ok(())
+}
+
+/// The validated numbers of sockets, of cores per socket, and of CPUs that are online.
+pub(crate) fn topology(config: &VmConfig) -> Result<(u64, u64, u64), KeyError> {
     let (cores, sockets) = (config.number("cores", 1), config.number("sockets", config.number("smp", 1)));
-    let (all, mib) = (cores.saturating_mul(sockets), memory_mib(config));
+    let all = cores.saturating_mul(sockets);
     if !(1..=4096).contains(&all) {
         let key = if sockets == 0 { "sockets" } else { "cores" };
         return Err(KeyError::new(key, format!("sockets times cores is {all}; expected 1 to 4096")));
     }
     let online = config.number("vcpus", all);
     if online > all {
-        return Err(KeyError::new("vcpus", format!("{online} is more than sockets times cores ({all})")));
+        let reason = format!("{online} is more than sockets times cores ({all}); lower it or add cores");
+        return Err(KeyError::new("vcpus", reason));
     }
+    Ok((sockets, cores, online))
+}
+
+pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<Vec<HugePages>, KeyError> {
+    let config = vm.config;
+    let (sockets, cores, online) = topology(config)?;
+    let (all, mib) = (sockets * cores, memory_mib(config));
     check_balloon(config)?;
+    check_huge_pages(config)?;
     line.add("cores", "-smp", format!("{online},sockets={sockets},cores={cores},maxcpus={all}"));
     line.add("memory", "-m", mib);
     if !vm.flag("numa", false) {
@@ -62,10 +81,7 @@ pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<Vec<HugePages>, KeyErr
             line.add("memory", "-object", format!("{SHARED},id=pc.ram,size={mib}M"));
             line.add("memory", "-machine", "memory-backend=pc.ram");
         }
-        return match config.get("hugepages") {
-            Some(_) => Err(KeyError::new("hugepages", "it needs 'numa: 1'")),
-            None => Ok(Vec::new()),
-        };
+        return Ok(Vec::new());
     }
     let mut nodes = configured_nodes(vm, mib)?;
     if nodes.is_empty() {

@@ -52,6 +52,7 @@ use quorate_formats::{
 };
 use quorate_types::Vmid;
 
+pub(crate) use self::memory::{check_huge_pages, topology};
 use self::{boot::BootOrder, line::Options, machine::Machine};
 pub use self::{
     drives::{check_drives, no_throttle, throttle},

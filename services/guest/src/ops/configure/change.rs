@@ -14,7 +14,7 @@ use quorate_formats::{
     },
     syntax::property,
 };
-use quorate_proto::guest::v1::{ConfigEntry, SetConfigRequest};
+use quorate_proto::guest::v1::{ConfigEntry, SetConfigRequest, SetConfigResponse};
 use quorate_types::{GuestKind, Vmid};
 
 use super::{
@@ -30,23 +30,12 @@ use crate::{
     guests::Guests,
     ops::{
         cloud_init::{self, hot_plug_cloud_init},
-        disk::templates::check_template_change,
+        disk::templates::check_no_linked_clones,
         power::container::defer_dns_changes,
     },
 };
 
 pub(crate) use guestd_volumes::digest;
-
-/// What a change did.
-#[derive(Debug, Default)]
-pub(crate) struct ConfigUpdate {
-    /// Keys that wait for the next start.
-    pub(crate) pending: Vec<String>,
-    /// Digest of the new file.
-    pub(crate) digest: String,
-    /// One for each setting that was stored and is ignored.
-    pub(crate) warnings: Vec<String>,
-}
 
 /// Validates the keys and values of a VM.
 pub(crate) fn check(entries: &[ConfigEntry]) -> Result<(), Error> {
@@ -82,7 +71,7 @@ pub(crate) async fn set_config(
     guests: &Arc<Guests>,
     vmid: Vmid,
     request: &SetConfigRequest,
-) -> Result<ConfigUpdate, Error> {
+) -> Result<SetConfigResponse, Error> {
     let operation = guests.volumes.journal.begin(vmid);
     engine::run(guests, &operation, change_config(guests, &operation, request)).await
 }
@@ -132,9 +121,7 @@ pub(crate) async fn resolve_entries<'a>(
     for ConfigEntry { key, value } in entries {
         let value = match loaded.kind {
             GuestKind::Vm => resolve_value(guests, vmid, key, value, operation).await,
-            GuestKind::Container => {
-                resolve_container_value(guests, vmid, &loaded.config, (key, value), operation).await
-            }
+            GuestKind::Container => resolve_container_value(guests, loaded, (key, value), operation).await,
         };
         resolved.push((key.as_str(), value?));
     }
@@ -146,20 +133,22 @@ pub(crate) async fn change_config(
     guests: &Arc<Guests>,
     operation: &Operation,
     request: &SetConfigRequest,
-) -> Result<ConfigUpdate, Error> {
+) -> Result<SetConfigResponse, Error> {
     let (vmid, SetConfigRequest { entries, delete, revert, .. }) = (operation.vmid(), request);
-    let mut guest = admit(guests, vmid, Intent::Configure, Caller::user(request.skip_lock)).await?;
+    let caller = Caller::user(request.skip_lock);
+    let mut guest = admit(guests, vmid, Intent::Configure, caller).await?;
     check_changes(&guest, request)?;
     guest.check_digest(&request.digest)?;
     let changed = entries.iter().map(|entry| &entry.key).chain(delete).chain(revert).collect::<Vec<_>>();
-    engine::check_settled(guests, vmid, &guest.config, |key| changed.iter().any(|one| *one == key))?;
+    engine::check_settled(guests, &guest, |key| changed.iter().any(|one| *one == key))?;
     let is_running = guests.is_running(vmid);
     let template = entries.iter().rfind(|entry| entry.key == "template");
     let deletes_template = delete.iter().any(|key| key == "template").then_some(false);
-    if let Some(is_template) =
-        template.and_then(|entry| property::boolean(entry.value.trim())).or(deletes_template)
-    {
-        check_template_change(&guest, is_template).await?;
+    let sets_template = template.and_then(|entry| property::boolean(entry.value.trim()));
+    match (guest.config.flag("template"), sets_template.or(deletes_template)) {
+        (false, Some(true)) => guest.widen(Intent::Convert, caller).await?,
+        (true, Some(false)) => check_no_linked_clones(guests, vmid, &guest.config, false).await?,
+        _ => {}
     }
     let imported = operation.record().volumes;
     let resolved = resolve_entries(guests, &guest, entries, operation).await?;
@@ -170,6 +159,9 @@ pub(crate) async fn change_config(
     if is_running && guest.kind == GuestKind::Container {
         defer_dns_changes(&before, &mut guest.config);
     }
+    if guest.kind == GuestKind::Vm {
+        checks::settings::check_change(guests, &before, &guest.config).await?;
+    }
     cloud_init::complete(vmid, &mut guest.config, entries)?;
     let mut warnings = checks::settings::warnings_of(guest.kind, entries);
     warnings.extend(checks::settings::boot_warnings(&guest.config, entries));
@@ -179,7 +171,8 @@ pub(crate) async fn change_config(
     let keys: BTreeSet<&str> =
         resolved.iter().map(|(key, _)| *key).chain(delete.iter().map(String::as_str)).collect();
     guest.commit(operation, &[]).await?;
-    let mut update = ConfigUpdate { pending, digest: guest.written_digest().await, warnings };
+    let digest = guest.written_digest().await;
+    let mut update = SetConfigResponse { pending, digest, warnings, deleted_volumes: Vec::new() };
     live_change::apply(&mut guest, &keys, &mut update).await?;
     hot_plug_cloud_init(&mut guest, &mut update).await;
     Ok(update)
@@ -231,13 +224,13 @@ pub(crate) fn apply_pending(config: &mut VmConfig) -> bool {
     keeping_volumes(config, VmConfig::apply_pending)
 }
 
-/// The same for the start of a VM: rejected changes stay pending.
-pub(crate) fn apply_supported_pending(config: &mut VmConfig) -> bool {
-    keeping_volumes(config, |config| settings::apply_supported_pending(GuestKind::Vm, config))
+/// The same for a start: rejected changes stay pending.
+pub(crate) fn apply_supported_pending(kind: GuestKind, config: &mut VmConfig) -> bool {
+    keeping_volumes(config, |config| settings::apply_supported_pending(kind, config))
 }
 
 /// Keeps the volumes that `apply` detaches as unused ones.
-pub(crate) fn keeping_volumes(config: &mut VmConfig, apply: impl FnOnce(&mut VmConfig) -> bool) -> bool {
+fn keeping_volumes(config: &mut VmConfig, apply: impl FnOnce(&mut VmConfig) -> bool) -> bool {
     let former = references::active(config);
     let any = apply(config);
     references::drop_stale_unused(config);

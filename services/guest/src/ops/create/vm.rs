@@ -5,7 +5,7 @@ use quorate_proto::guest::v1::ConfigEntry;
 use quorate_types::Vmid;
 
 use crate::{
-    checks::foreign_volumes::expand_volume_names,
+    checks::{foreign_volumes::expand_volume_names, settings},
     error::Error,
     guests::{Guests, Task},
     ops::{
@@ -23,6 +23,11 @@ pub(super) async fn plan(guests: &Guests, entries: &[ConfigEntry]) -> Result<Vec
     let mut entries = entries.to_vec();
     expand_volume_names(guests, &mut entries).await;
     check(&entries)?;
+    let mut config = VmConfig::default();
+    for ConfigEntry { key, value } in &entries {
+        config.set(key, value.trim());
+    }
+    settings::check_change(guests, &VmConfig::default(), &config).await?;
     Ok(entries)
 }
 

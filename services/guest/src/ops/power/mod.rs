@@ -21,14 +21,13 @@ pub(crate) mod vm;
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_formats::ha::resources::RequestedState;
 use quorate_proto::guest::v1 as api;
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
 use self::{
     start::StartOptions,
-    through_ha::{is_being_stopped, queue_for_ha, start_through_ha, stop_through_ha},
+    through_ha::{Handover, is_being_stopped, start_through_ha, stop_through_ha},
 };
 use crate::{
     admit::Caller,
@@ -61,19 +60,16 @@ pub(crate) async fn start(
     {
         started = Err(Error::HaManaged(vmid.get()));
     }
+    // A takeover has to report whether the guest runs again.
+    let handover =
+        Handover::of(request.queue_for_ha && !is_restart, hand_to_ha || is_restart, Caller::user(skip_lock));
     match started {
-        Err(Error::HaManaged(_)) if request.queue_for_ha && !is_restart => {
-            queue_for_ha(guests, vmid, RequestedState::Started).await?;
-            return Ok(api::StartResponse { queued_for_ha: true, ..Default::default() });
-        }
-        Err(Error::HaManaged(_)) if hand_to_ha || is_restart => {
-            start_through_ha(guests, vmid, Caller::user(skip_lock)).await?;
+        Err(Error::HaManaged(_)) if let Some(handover) = handover => {
+            start_through_ha(guests, vmid, handover).await?;
+            let queued_for_ha = handover == Handover::Queue;
             // HA may have chosen another node.
-            return Ok(api::StartResponse {
-                status: guests.status(vmid).await.ok(),
-                warnings,
-                queued_for_ha: false,
-            });
+            let status = if queued_for_ha { None } else { guests.status(vmid).await.ok() };
+            return Ok(api::StartResponse { status, warnings, queued_for_ha });
         }
         // A stray instance continues, and HA may have been faster.
         Err(Error::Registry(RegistryError::Running(_)))
@@ -95,22 +91,24 @@ pub(crate) async fn shut_down(
     request: api::ShutdownRequest,
 ) -> Result<api::ShutdownResponse, Error> {
     let timeout = timeout_or(request.timeout_ms, DEFAULT_SHUTDOWN_TIMEOUT);
-    let api::ShutdownRequest { force_stop, skip_lock, for_ha, hand_to_ha, .. } = request;
+    let api::ShutdownRequest { force_stop, skip_lock, for_ha, queue_for_ha, hand_to_ha, .. } = request;
     if skip_lock {
         guests.tasks.note_stop(vmid);
     }
-    let caller = Caller::of(for_ha, skip_lock);
+    let (caller, kills) = (Caller::of(for_ha, skip_lock), guests.tasks.kill_count(vmid));
     let forced = match stop::shut_down(guests, vmid, timeout, force_stop, caller).await {
-        Err(Error::HaManaged(_)) if request.queue_for_ha => {
-            queue_for_ha(guests, vmid, RequestedState::Stopped).await?;
-            return Ok(api::ShutdownResponse { queued_for_ha: true, ..Default::default() });
+        Err(Error::HaManaged(_)) if let Some(handover) = Handover::of(queue_for_ha, hand_to_ha, caller) => {
+            stop_through_ha(guests, vmid, timeout, force_stop, handover).await?
         }
-        Err(Error::HaManaged(_)) if hand_to_ha => {
-            stop_through_ha(guests, vmid, timeout, force_stop, caller).await?
-        }
-        forced => forced?,
+        forced => Some(forced?),
     };
-    Ok(api::ShutdownResponse { forced, queued_for_ha: false })
+    // HA only needs the guest to be stopped, and would take an error for a failure to stop it.
+    if forced == Some(false) && !for_ha && guests.tasks.kill_count(vmid) != kills {
+        let message =
+            format!("the shutdown of guest {vmid} was cancelled by a stop, so it did not shut down cleanly");
+        return Err(Error::of_guest(vmid, Code::Aborted, Reason::TaskCancelled, message));
+    }
+    Ok(api::ShutdownResponse { forced: forced == Some(true), queued_for_ha: forced.is_none() })
 }
 
 /// Stops a guest immediately.
@@ -120,19 +118,15 @@ pub(crate) async fn stop(
     request: api::StopRequest,
 ) -> Result<api::StopResponse, Error> {
     let caller = Caller::of(request.for_ha, request.skip_lock);
+    let handover = Handover::of(request.queue_for_ha, request.hand_to_ha, caller);
     let was_running = match stop::stop(guests, vmid, caller).await {
-        Err(Error::HaManaged(_)) if request.queue_for_ha => {
-            queue_for_ha(guests, vmid, RequestedState::Stopped).await?;
-            return Ok(api::StopResponse { queued_for_ha: true, ..Default::default() });
-        }
-        Err(Error::HaManaged(_)) if request.hand_to_ha => {
+        Err(Error::HaManaged(_)) if let Some(handover) = handover => {
             let was_running = guests.is_running(vmid);
-            stop_through_ha(guests, vmid, Duration::ZERO, true, caller).await?;
-            was_running
+            stop_through_ha(guests, vmid, Duration::ZERO, true, handover).await?.map(|_| was_running)
         }
-        was_running => was_running?,
+        was_running => Some(was_running?),
     };
-    Ok(api::StopResponse { was_running, queued_for_ha: false })
+    Ok(api::StopResponse { was_running: was_running == Some(true), queued_for_ha: was_running.is_none() })
 }
 
 /// Shuts a guest down and starts it again.

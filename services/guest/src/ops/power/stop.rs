@@ -120,6 +120,9 @@ pub(crate) async fn stop(guests: &Guests, vmid: Vmid, caller: Caller) -> Result<
     guests.onboot.queue.cancel(vmid);
     guests.outages.end(vmid);
     guests.tasks.note_stop(vmid);
+    if guests.is_running(vmid) {
+        guests.tasks.note_kill(vmid);
+    }
     if let Some(container) = guests.containers.get(vmid) {
         hookscript::announce_stop(guests, vmid).await;
         await_exit(guests, vmid, container.terminate()).await?;
