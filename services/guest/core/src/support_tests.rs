@@ -39,6 +39,17 @@ fn launched(kind: GuestKind, line: &str) -> String {
 }
 
 #[test]
+fn a_scsi_disk_has_a_device_id_unless_its_serial_number_can_be_one() {
+    for (length, has_device_id) in [(20, false), (21, true), (36, true)] {
+        let serial = format!("serial={}", "S".repeat(length));
+        let line = command_line::tests::line(&format!("scsi0: local:100/a.raw,{serial}\n"));
+        assert!(line.contains(&serial) && line.contains("device_id=drive-scsi0") == has_device_id, "{line}");
+    }
+    let too_long = format!("scsi0: local:100/a.raw,serial={}\n", "S".repeat(37));
+    assert_eq!(findings(GuestKind::Vm, &too_long), ["rejected scsi0"]);
+}
+
+#[test]
 fn implemented_hardware_settings_reach_qemu_or_lxc() {
     let disk = |option: &str| format!("scsi0: local:100/a.raw,{option}");
     let (cache, aio, discard, ro) =

@@ -170,7 +170,9 @@ impl FileId {
             return Err(ContentError::Name(name.to_owned()));
         }
         let (usable, _) = kind.extensions();
-        if !usable.is_empty() && extension_of(name, usable).is_none() {
+        // Vendors ship `.ISO` files. The extensions of the other types select a format, and are matched exactly.
+        let matched = if kind == FileType::Iso { name.to_ascii_lowercase() } else { name.to_owned() };
+        if !usable.is_empty() && extension_of(&matched, usable).is_none() {
             let expected = format!(".{}", usable.replace(' ', ", ."));
             return Err(ContentError::Extension { name: name.to_owned(), kind, expected });
         }
@@ -275,12 +277,19 @@ mod tests {
     }
 
     #[test]
+    fn an_iso_image_with_an_extension_in_capitals_can_be_uploaded_and_attached() {
+        let id = FileId::for_new_file("local", "iso", "SW_DVD9.ISO").unwrap().to_string();
+        assert_eq!(id, "local:iso/SW_DVD9.ISO");
+        id.parse::<VolumeId>().unwrap();
+    }
+
+    #[test]
     fn a_rejected_name_is_explained() {
         for (kind, name, expected) in [
             ("backup", "a.tar", "expected iso, vztmpl, import or snippets"),
             ("iso", "../a.iso", "letters, digits"),
             ("iso", "-o.iso", "not starting with"),
-            ("iso", "a.ISO", "extensions .iso, .img"),
+            ("iso", "a.zip", "extensions .iso, .img"),
             ("import", "a.ova", "extensions .qcow2, .raw"),
             ("snippets", "", "letters, digits"),
         ] {

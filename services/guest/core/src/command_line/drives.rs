@@ -17,6 +17,9 @@ use serde_json::{Value, json};
 
 use super::{Disk, Image, Line, Options, Vm, is_off, is_on, on_off, pci::Device, replication};
 
+/// The longest serial number, in bytes, that QEMU also uses as the ID of a SCSI device.
+const DEVICE_ID_MAX: usize = 20;
+
 /// Rejects the drives for which QEMU's own error would not name the cause.
 ///
 /// # Errors
@@ -135,9 +138,9 @@ fn add_device(vm: &Vm<'_>, disk: &Disk, options: &Properties, device: Options, l
     let is_ata_disk = matches!(drive.slot.bus, Bus::Ide | Bus::Sata) && !drive.is_cdrom;
     let frees_space = options.get("discard") == Some("on") && !is_replicated;
     let device = device.when(is_ata_disk && !frees_space, "discard_granularity=0");
-    // Linux derives /dev/disk/by-id from it. A serial number takes its place.
-    let device_id =
-        (drive.slot.bus == Bus::Scsi && options.get("serial").is_none()).then(|| drive.block_node());
+    // Linux derives /dev/disk/by-id from it. A serial number takes its place, but QEMU rejects one that is too long for that.
+    let has_id = options.get("serial").is_some_and(|serial| percent_decode(serial).len() <= DEVICE_ID_MAX);
+    let device_id = (drive.slot.bus == Bus::Scsi && !has_id).then(|| drive.block_node());
     let device = device.maybe("device_id", device_id).when(is_on(options, "ssd"), "rotation_rate=1");
     line.device(&key, device.maybe("bootindex", vm.boot.index(&key)));
 }

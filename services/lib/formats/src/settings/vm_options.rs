@@ -188,7 +188,7 @@ pub(super) static DRIVE: Schema = strict(&[
     ignored("cyls heads secs trans", Any, "QEMU chooses the geometry").open(User),
     implemented("werror", OneOf("enospc ignore report stop"), "the response to a failed write").open(User),
     implemented("rerror", OneOf("ignore report stop"), "the response to a failed read").open(User),
-    implemented("serial", Form("up to 20 URL-encoded bytes", values::is_label::<20>), "the serial number").open(User),
+    implemented("serial", Form("up to 36 URL-encoded bytes", values::is_label::<36>), "the serial number; only SCSI shows more than 20").open(User),
     implemented("model", Form("up to 40 URL-encoded bytes", values::is_label::<40>), "IDE and SATA only").open(User),
     implemented("vendor", Form("up to 8 bytes", values::is_label::<8>), "SCSI only").open(User),
     implemented("product", Form("up to 16 bytes", values::is_label::<16>), "SCSI only").open(User),
