@@ -264,18 +264,19 @@ impl<'a> Destination<'a> {
     }
 }
 
-/// Records that a successful manual backup replaces the guest's failed runs of jobs with the same destination.
+/// Records a successful manual backup for the guest's jobs with the same destination. It is their last success, and replaces their
+/// failed runs.
 pub(crate) async fn note_manual_backup(guests: &Guests, request: &BackupRequest) {
-    if let Err(error) = replace_failed_runs(guests, request).await {
+    if let Err(error) = record_success(guests, request).await {
         tracing::warn!(
             vmid = request.vmid,
             error = chain(&error),
-            "cannot record the backup for the guest's failed jobs"
+            "cannot record the backup for the guest's jobs"
         );
     }
 }
 
-async fn replace_failed_runs(guests: &Guests, request: &BackupRequest) -> Result<(), Error> {
+async fn record_success(guests: &Guests, request: &BackupRequest) -> Result<(), Error> {
     let Some(file) = guests.store.get(JOBS_CFG).await? else { return Ok(()) };
     let (vmid, used) = (
         Vmid::try_from(request.vmid)?,
@@ -291,6 +292,7 @@ async fn replace_failed_runs(guests: &Guests, request: &BackupRequest) -> Result
         for (id, state) in &mut record.jobs {
             if matching.iter().any(|one| one.id == *id) {
                 state.replaced = state.failure().map(|failed| failed.event).or(state.replaced);
+                state.last_success = Some(Timestamp::now().as_second());
             }
         }
         if record == before || records.write(guests, vmid, record).await? {
@@ -340,6 +342,9 @@ mod tests {
             let request = BackupRequest { vmid: 100, storage: storage.to_owned(), ..Default::default() };
             note_manual_backup(&guests, &request).await;
             assert_eq!(JobCheck::default().run(&guests).await.unwrap().len(), remaining, "{storage}");
+            let record =
+                Records::default().read_latest(&guests, 100.try_into().unwrap()).await.unwrap().unwrap();
+            assert_eq!(record.jobs["late"].last_success > Some(5), remaining == 0, "{storage}");
         }
     }
 }

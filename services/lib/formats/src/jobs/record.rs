@@ -32,7 +32,7 @@ pub struct JobState {
     pub run: Option<Run>,
     /// The latest outcome.
     pub last: Option<Outcome>,
-    /// The end of the last successful run.
+    /// The end of the last successful run, or of a later manual backup to the same destination.
     pub last_success: Option<i64>,
     /// The event of the last failed or missed run that a manual backup has replaced. Release 0.2.0 drops it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
