@@ -108,6 +108,18 @@ fn a_rejection_names_its_cause_and_its_field() {
 }
 
 #[test]
+fn a_disabled_rule_keeps_its_ip_set_in_use() {
+    let (set, rule) = ("[IPSET lan]\n10.1.1.1\n", "[RULES]\n |IN DROP -source +lan\n");
+    let in_use = |file: &str| Err(EditError::InUse { name: "lan".into(), file: file.into() });
+    let purge = edit(PurgeSection, IpSet, "lan", "");
+    for path in [CLUSTER_FILE, GUEST] {
+        assert_eq!(change(path, format!("{set}{rule}"), &purge).map(drop), in_use(path));
+    }
+    let purged = change(CLUSTER_FILE, set, &purge).unwrap();
+    assert_eq!(purged.check_others(&[(GUEST.into(), rule.into())], &support::facts()), in_use(GUEST));
+}
+
+#[test]
 fn a_file_at_a_limit_can_shrink_but_not_grow() {
     // The guest has two NICs.
     for (lines, cause) in [

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_formats::firewall::GUEST_FILE_MAX;
+use quorate_formats::{firewall::GUEST_FILE_MAX, syntax::text::lines};
 
 use super::{Document, EditError, SectionKind, fields};
 use crate::{
@@ -39,6 +39,12 @@ fn names(document: &Document) -> Names {
     names
 }
 
+/// A file with its disabled rules enabled. They keep their names in use, because they could not be enabled without them.
+fn all_enabled(text: &str) -> String {
+    let enabled = |line| str::trim_start(line).strip_prefix('|').unwrap_or(line);
+    lines(text).flat_map(|line| [enabled(line), "\n"]).collect()
+}
+
 /// The error for a problem that the removal of one of `removed` causes.
 fn in_use(problem: &Problem, removed: &Names) -> Option<EditError> {
     let mut parts = problem.text.split('\'');
@@ -69,6 +75,11 @@ impl Change {
         if let Some(Owner::Guest(vmid)) = Owner::of(&self.path) {
             self.check_guest_limits(vmid, cluster, facts)?;
         }
+        let removed = self.removed();
+        if !ignore_references && !removed.is_empty() {
+            let all = validate(&self.path, &all_enabled(&text(&self.after)), cluster, facts);
+            all.iter().flat_map(|it| &it.problems).find_map(|it| in_use(it, &removed)).map_or(Ok(()), Err)?;
+        }
         let errors = |document: &Document| -> Vec<(String, Problem)> {
             let all =
                 validate(&self.path, &text(document), cluster, facts).into_iter().flat_map(|it| it.problems);
@@ -79,7 +90,7 @@ impl Change {
         if found.is_empty() {
             return Ok(());
         }
-        let (mut known, removed) = (errors(&self.before), self.removed());
+        let mut known = errors(&self.before);
         // Further errors are not listed, so a new one could go unnoticed.
         if known.len() >= PER_FILE_MAX && found.len() >= PER_FILE_MAX {
             return Err(self.rejected("has too many errors to be edited by entry; correct the file itself"));
@@ -89,15 +100,11 @@ impl Change {
                 known.swap_remove(at);
                 continue;
             }
-            match in_use(&problem, &removed) {
-                Some(_) if ignore_references => {}
-                Some(error) => return Err(error),
-                None => {
-                    let mut entries = self.after.sections().into_iter().flat_map(|section| section.entries);
-                    let entry = entries.find(|entry| entry.index + 1 == problem.line);
-                    let field = entry.and_then(|entry| fields::blame(&entry.fields, &problem.text));
-                    return Err(EditError::Invalid { field, text: problem.text });
-                }
+            if !ignore_references || in_use(&problem, &removed).is_none() {
+                let mut entries = self.after.sections().into_iter().flat_map(|section| section.entries);
+                let entry = entries.find(|entry| entry.index + 1 == problem.line);
+                let field = entry.and_then(|entry| fields::blame(&entry.fields, &problem.text));
+                return Err(EditError::Invalid { field, text: problem.text });
             }
         }
         Ok(())
@@ -135,8 +142,10 @@ impl Change {
     /// [`EditError::InUse`].
     pub fn check_others(&self, others: &[(String, String)], facts: &Facts) -> Result<(), EditError> {
         let (cluster, removed) = (resolve(&text(&self.after), facts), self.removed());
-        let mut all =
-            others.iter().filter_map(|(path, text)| problems(path, text, &cluster, facts)).flatten();
+        let mut all = others
+            .iter()
+            .filter_map(|(path, text)| problems(path, &all_enabled(text), &cluster, facts))
+            .flatten();
         all.find_map(|problem| in_use(&problem, &removed)).map_or(Ok(()), Err)
     }
 }
