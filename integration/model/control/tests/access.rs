@@ -125,6 +125,19 @@ fn code<T>(result: Result<T, Status>) -> Code {
 }
 
 #[tokio::test]
+async fn a_token_cannot_be_created_with_an_expiry_in_the_past() {
+    let (_world, n1, _n2) = pair().await;
+    let now = quorate_daemon::clock::now();
+    for (seconds, expected) in [(now, Code::InvalidArgument), (now + 86_400, Code::Ok), (0, Code::Ok)] {
+        let expires = Some((std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds)).into());
+        let settings = Some(api::TokenSettings { expires, ..Default::default() });
+        let request =
+            api::CreateTokenRequest { user: "root@pam".into(), name: format!("t{seconds}"), settings };
+        assert_eq!(code(Script::root(&n1).users().create_token(request).await), expected, "{seconds}");
+    }
+}
+
+#[tokio::test]
 async fn a_token_has_what_both_it_and_its_user_may_do_until_it_is_revoked() {
     let (_world, n1, n2) = pair().await;
     let (root, user) = (Script::root(&n1), "al+ci@example.org@pve");

@@ -110,6 +110,17 @@ fn subjects(access: &AccessControl, request: &UpdateAclRequest) -> Result<Vec<St
     Ok(subjects.into_iter().collect())
 }
 
+/// Rejects a grant on a pool that does not exist, unless it lets its subjects create that pool.
+fn check_pool(access: &AccessControl, path: &str, roles: &[String]) -> Result<(), Error> {
+    let allocates = |role| access.roles.get(role).is_some_and(|role| role.contains(Privilege::PoolAllocate));
+    match path.strip_prefix("/pool/") {
+        Some(pool) if !access.pools.contains_key(pool) && !roles.iter().any(allocates) => {
+            Err(Error::PoolUnknown(pool.to_owned()))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// An entry replaces inherited roles, so even a grant can remove privileges. Only `Permissions.Modify` on `/` may restrict an
 /// administrator, and a caller that `is_limited` may remove only privileges that it holds.
 fn check_losses(edit: &Edit, actor: &Actor, subjects: &[String], is_limited: bool) -> Result<(), Error> {
@@ -155,6 +166,9 @@ pub(super) async fn update(actor: &Actor, request: UpdateAclRequest) -> Result<U
                     return Err(actor.missing(&path, Privilege::PermissionsModify));
                 }
             }
+        }
+        if !request.delete {
+            check_pool(&edit.access, &path, &roles)?;
         }
         let subjects = subjects(&edit.access, &request)?;
         if request.delete {
@@ -234,6 +248,18 @@ fn without_inherited<'a>(paths: BTreeSet<&'a str>, permissions: &Permissions) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_missing_pool_takes_only_the_permission_to_create_it() {
+        let access = AccessControl::parse(b"pool:dev::::\n");
+        let check = |path, role: &str| check_pool(&access, path, &[role.to_owned()]);
+        assert!(matches!(check("/pool/dve", "PVEVMUser"), Err(Error::PoolUnknown(pool)) if pool == "dve"));
+        for (path, role) in
+            [("/pool/dev", "PVEVMUser"), ("/pool", "PVEVMUser"), ("/pool/new", "PVEPoolAdmin")]
+        {
+            check(path, role).unwrap();
+        }
+    }
 
     #[test]
     fn inherited_paths_are_omitted_and_denied_ones_are_listed() {

@@ -11,7 +11,10 @@ use quorate_proto::access::v1::{
 };
 
 use super::{Actor, edit, input};
-use crate::{auth::codes, error::Error};
+use crate::{
+    auth::{codes, now},
+    error::Error,
+};
 
 /// Maximum number of tokens per user. Creating one requires no privilege.
 const TOKENS_MAX: usize = 100;
@@ -54,6 +57,11 @@ pub(super) async fn list(actor: &Actor, request: ListTokensRequest) -> Result<Li
 pub(super) async fn create(actor: &Actor, request: CreateTokenRequest) -> Result<CreateTokenResponse, Error> {
     input::name("name", &request.name)?;
     let (change, secret, mut id) = (change(request.settings)?, codes::uuid(), String::new());
+    // An update may still set a past time, which revokes the token.
+    if change.expires.is_some_and(|time| (1..=now()).contains(&time)) {
+        let message = "the token would already have expired; choose a later time, or 0 for never";
+        return Err(Error::invalid_field("expires", message));
+    }
     let is_upgraded = actor.logins.node.store.status().await?.cluster_level >= tokens::HASHED_LEVEL;
     let stored = if is_upgraded { tokens::hashed(&secret) } else { secret.clone() };
     let accounts = edit(actor, &mut |edit| {
