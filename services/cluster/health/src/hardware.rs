@@ -93,5 +93,24 @@ impl Needs {
 fn warning(id: Reason, advice: Advice, node: &str, vms: &BTreeSet<Vmid>) -> Finding {
     // One repair gives KVM to all VMs, so naming a few is enough. Each EFI disk needs its own, so all of those are named.
     let limit = if id == Reason::KvmMissing { NAMED_MAX } else { vms.len() };
-    findings::warning(id, node, "", format!("VM {}: {advice}", some_of(vms.iter(), limit)), advice.remedy)
+    findings::warning(
+        id,
+        node,
+        "",
+        format!("VM {}: {}", some_of(vms.iter(), limit), advice.problem),
+        advice.remedy,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_finding_states_its_remedy_once() {
+        let vms = BTreeSet::from([Vmid::try_from(100).unwrap()]);
+        let finding = warning(Reason::KvmMissing, KVM_MISSING, "hp1", &vms);
+        assert_eq!(finding.reason, format!("VM 100: {}", KVM_MISSING.problem));
+        assert_eq!(finding.way_out, KVM_MISSING.remedy);
+    }
 }

@@ -75,14 +75,15 @@ pub fn requested_node(
 /// The user or API token on whose behalf another gateway calls, and whether its session is read-only.
 #[must_use]
 pub fn on_behalf(headers: &HeaderMap) -> Option<(String, bool)> {
-    let (role, name) = headers.get(BEHALF_HEADER)?.to_str().ok()?.split_once(' ')?;
+    let (role, name) = str::from_utf8(headers.get(BEHALF_HEADER)?.as_bytes()).ok()?.split_once(' ')?;
     // An unknown role gets the least privilege.
     Some((name.to_owned(), !matches!(role, "administrator" | "user" | ELEVATED)))
 }
 
 /// Whether these headers indicate that another gateway has verified the user's root password.
 pub(crate) fn is_elevated(headers: &HeaderMap) -> bool {
-    let behalf = headers.get(BEHALF_HEADER).and_then(|value| value.to_str().ok()?.split_once(' '));
+    let behalf =
+        headers.get(BEHALF_HEADER).and_then(|value| str::from_utf8(value.as_bytes()).ok()?.split_once(' '));
     behalf.is_some_and(|(role, _)| role == ELEVATED)
 }
 
@@ -183,7 +184,10 @@ impl Peers {
 }
 
 fn unreachable(node: &NodeName, cause: &str) -> Error {
-    Error::NodeUnreachable { node: node.clone(), cause: cause.to_owned() }
+    Error::NodeUnreachable {
+        node: node.clone(),
+        cause: quorate_client::unavailable::readable(cause).to_owned(),
+    }
 }
 
 #[cfg(test)]

@@ -5,10 +5,20 @@ use quorate_daemon::{Root, last_error, status};
 use quorate_types::Reason;
 use tonic::{Code, Status};
 
+/// The cause of a failed connection for an administrator: without the number of an OS error, and not in the terms of HTTP/2.
+#[must_use]
+pub fn readable(cause: &str) -> &str {
+    if cause.ends_with("http2 error") || cause == "transport error" {
+        return "the connection was lost";
+    }
+    let number = cause.strip_suffix(')').and_then(|rest| rest.rsplit_once(" (os error "));
+    number.filter(|(_, number)| number.parse::<u16>().is_ok()).map_or(cause, |(text, _)| text)
+}
+
 /// The message for a daemon that cannot be reached because of `why`.
 #[must_use]
 pub fn message(root: &Root, daemon: &str, why: &str) -> String {
-    let what = format!("{daemon} is not responding on this node ({why})");
+    let what = format!("{daemon} is not responding on this node ({})", readable(why));
     if let Some(errors) = broken_conf(root) {
         return format!("{what}: {errors}");
     }
@@ -89,6 +99,13 @@ mod tests {
             std::fs::write(root.corosync_conf(), conf).unwrap();
         }
         (dir, root)
+    }
+
+    #[test]
+    fn a_cause_has_no_error_number_and_no_protocol_name() {
+        assert_eq!(readable("Connection refused (os error 111)"), "Connection refused");
+        assert_eq!(readable("h2 protocol error: http2 error"), "the connection was lost");
+        assert_eq!(readable("the certificate has expired (clock)"), "the certificate has expired (clock)");
     }
 
     #[test]
