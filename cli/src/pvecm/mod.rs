@@ -41,6 +41,7 @@ mod rolling_update;
 mod run;
 mod separate;
 mod shutdown;
+mod ssh;
 mod status;
 mod token;
 mod updatecerts;

@@ -24,10 +24,10 @@ use crate::{
 const START: Duration = Duration::from_secs(60);
 /// Time that a machine has to switch itself off.
 const SHUTDOWN: Duration = Duration::from_secs(60);
-/// More than that for the answer.
-const ANSWER: Duration = Duration::from_secs(20);
-/// Timeout of a stop, which may first have to find out that a storage hangs.
-const STOP: Duration = Duration::from_secs(60);
+/// The further time for the response, which includes the two phases of a hookscript.
+const ANSWER: Duration = Duration::from_secs(20 + 2 * start_timeout::HOOK.as_secs());
+/// Timeout of a stop, which may first have to find out that a storage hangs, and runs two phases of a hookscript.
+const STOP: Duration = Duration::from_secs(60 + 2 * start_timeout::HOOK.as_secs());
 /// Time for the start of a container. After a crash, multiple mount protection delays the mount of each volume.
 const CONTAINER_START: Duration = Duration::from_secs(180);
 
@@ -83,12 +83,10 @@ pub(crate) struct MonitorArgs {
 
 /// How long to wait for a guest's start. If its configuration is unavailable, the start reports why.
 async fn start_deadline(kind: GuestType, vmid: u32, client: &Client) -> Duration {
-    if kind == CONTAINER {
-        return CONTAINER_START;
-    }
+    let least = if kind == CONTAINER { CONTAINER_START } else { START };
     let request = client.request(api::GetConfigRequest { vmid, ..Default::default() });
     let config = client.guests().get_config(request).await;
-    config.map_or(START, |config| START + start_timeout::extra_for_file(&config.get_ref().text))
+    config.map_or(least, |config| least + start_timeout::extra_for_file(&config.get_ref().text))
 }
 
 pub(crate) async fn start(

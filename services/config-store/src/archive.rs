@@ -101,11 +101,8 @@ pub(crate) fn is_marked_lost(store: &Path) -> bool {
 
 /// Removes the marker, once the replica is in sync or has left its cluster.
 pub(crate) fn clear_lost_marker(store: &Path) {
-    match std::fs::remove_file(marker_path(store)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, path = %marker_path(store).display(), "cannot remove the lost-store marker");
-        }
-        _ => {}
+    if let Err(error) = quorate_daemon::if_found(std::fs::remove_file(marker_path(store))) {
+        tracing::warn!(%error, path = %marker_path(store).display(), "cannot remove the lost-store marker");
     }
 }
 

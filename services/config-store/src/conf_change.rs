@@ -14,12 +14,9 @@ use config_store_core::{
     status::CONF_STATE_KEY,
 };
 use prometheus_client::metrics::gauge::Gauge;
-use quorate_daemon::{Metrics, Root, sleep_to_tick, telemetry::chain};
+use quorate_daemon::{Metrics, Root, clock::until, sleep_to_tick, telemetry::chain};
 use quorate_types::NodeName;
-use tokio::{
-    sync::{mpsc, watch},
-    time::sleep_until,
-};
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::journal::{Journal, Rollback, SavedTrial};
@@ -434,11 +431,4 @@ impl Replacement {
 /// file would appear stable.
 async fn sleep_until_poll(pause: Duration) {
     sleep_to_tick(pause + pause / 2).await;
-}
-
-async fn until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => sleep_until(deadline.into()).await,
-        None => std::future::pending().await,
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! The last query and its current result are also kept in a file, so that the gateway can check a credential without a call.
 
-use std::{fs, io, path::PathBuf};
+use std::{fs, path::PathBuf};
 
 use config_store_core::{ConfigPath, Tree};
 use quorate_daemon::{AtomicWrite, Root, caller::DIGESTS_HEADER};
@@ -75,9 +75,7 @@ impl DigestFile {
 
     fn remove(&mut self) {
         self.written = None;
-        if let Err(error) = fs::remove_file(&self.path)
-            && error.kind() != io::ErrorKind::NotFound
-        {
+        if let Err(error) = quorate_daemon::if_found(fs::remove_file(&self.path)) {
             tracing::warn!(%error, path = %self.path.display(), "cannot remove the outdated digest file");
         }
     }

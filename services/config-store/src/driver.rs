@@ -210,7 +210,7 @@ impl Driver {
             status = self.parts.quorum.recv() => Event::Quorum(status),
             input = self.parts.group.recv() => Event::Group(input),
             Some(fetched) = self.fetcher.results.recv() => Event::Fetched(fetched),
-            () = until(deadline) => Event::Deadline,
+            () = clock::until(deadline) => Event::Deadline,
             command = self.parts.commands.recv() => Event::Command(command),
         }
     }
@@ -766,15 +766,6 @@ impl Driver {
             mount: String::new(),
             configuration_notes: Vec::new(),
         }
-    }
-}
-
-async fn until(deadline: Option<Instant>) {
-    match deadline {
-        // tokio's timers have millisecond resolution, and would round an expired deadline up.
-        Some(deadline) if deadline <= Instant::now() => {}
-        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
-        None => std::future::pending().await,
     }
 }
 

@@ -311,11 +311,7 @@ impl StoredConf {
 /// them whenever it connects.
 pub(crate) fn install_credentials(root: &Root, offered: Option<&Bytes>) -> Result<(), Unusable> {
     let path = root.qdevice_credentials();
-    let present = match fs::read(&path) {
-        Ok(present) => Some(present),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(Unusable::Device(error)),
-    };
+    let present = quorate_daemon::if_found(fs::read(&path)).map_err(Unusable::Device)?;
     let written = match offered {
         None if present.is_some() => fs::remove_file(&path),
         Some(offered) if present.as_deref() != Some(offered) => {

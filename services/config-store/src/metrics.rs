@@ -12,7 +12,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::Unit,
 };
-use quorate_daemon::Metrics;
+use quorate_daemon::{Metrics, metrics::add};
 
 /// Upper bounds of the time that a synced batch takes, in seconds: from a fast disk to a failing one.
 const BATCH_SECONDS: [f64; 12] =
@@ -44,36 +44,26 @@ pub(crate) struct StoreMetrics {
 
 impl StoreMetrics {
     pub(crate) fn register(metrics: &Metrics) -> Self {
-        let new = Self {
-            writable: Gauge::default(),
-            version: Gauge::default(),
-            entries: Gauge::default(),
-            content_bytes: Gauge::default(),
-            pending: Gauge::default(),
-            divergences: Gauge::default(),
-            conflicts: Gauge::default(),
-            undone: Gauge::default(),
-            local_level: Gauge::default(),
-            cluster_level: Gauge::default(),
-            operations: Family::default(),
-            batch: Histogram::new(BATCH_SECONDS),
-            last_batch: Arc::default(),
-        };
         metrics.register(|registry| {
-            registry.register("store_writable", "1 while the config store is writable; 0 means no quorum, a synchronization, or a failed disk", new.writable.clone());
-            registry.register("store_version", "Version of the config store; differs between members only while one of them catches up", new.version.clone());
-            registry.register("store_entries", "Files and directories in the config store", new.entries.clone());
-            registry.register_with_unit("store_content", "Total size of all files; the default limit is 128 MiB", Unit::Bytes, new.content_bytes.clone());
-            registry.register("store_requests_pending", "Writes awaiting acknowledgement; a persistently high value means slow disks or no progress", new.pending.clone());
-            registry.register("store_divergences_seen", "Times a replica diverged at the same version; anything but 0 is a bug or a broken disk", new.divergences.clone());
-            registry.register("store_conflicts_kept", "Times that a minority's writes were saved as a conflict copy", new.conflicts.clone());
-            registry.register("store_changes_undone", "Times that users' acknowledged changes were undone and saved as a conflict copy", new.undone.clone());
-            registry.register("store_local_level", "Highest protocol level that this replica supports", new.local_level.clone());
-            registry.register("store_cluster_level", "Protocol level that all nodes support; below store_local_level while an upgrade is incomplete", new.cluster_level.clone());
-            registry.register("store_operations", "Operations by kind and whether they were applied", new.operations.clone());
-            registry.register_with_unit("store_batch_duration", "Time to write and sync a batch; high values mean a slow disk", Unit::Seconds, new.batch.clone());
-        });
-        new
+            let (content_bytes, batch) = (Gauge::default(), Histogram::new(BATCH_SECONDS));
+            registry.register_with_unit("store_content", "Total size of all files; the default limit is 128 MiB", Unit::Bytes, content_bytes.clone());
+            registry.register_with_unit("store_batch_duration", "Time to write and sync a batch; high values mean a slow disk", Unit::Seconds, batch.clone());
+            Self {
+                writable: add(registry, "store_writable", "1 while the config store is writable; 0 means no quorum, a synchronization, or a failed disk", Gauge::default()),
+                version: add(registry, "store_version", "Version of the config store; differs between members only while one of them catches up", Gauge::default()),
+                entries: add(registry, "store_entries", "Files and directories in the config store", Gauge::default()),
+                pending: add(registry, "store_requests_pending", "Writes awaiting acknowledgement; a persistently high value means slow disks or no progress", Gauge::default()),
+                divergences: add(registry, "store_divergences_seen", "Times a replica diverged at the same version; anything but 0 is a bug or a broken disk", Gauge::default()),
+                conflicts: add(registry, "store_conflicts_kept", "Times that a minority's writes were saved as a conflict copy", Gauge::default()),
+                undone: add(registry, "store_changes_undone", "Times that users' acknowledged changes were undone and saved as a conflict copy", Gauge::default()),
+                local_level: add(registry, "store_local_level", "Highest protocol level that this replica supports", Gauge::default()),
+                cluster_level: add(registry, "store_cluster_level", "Protocol level that all nodes support; below store_local_level while an upgrade is incomplete", Gauge::default()),
+                operations: add(registry, "store_operations", "Operations by kind and whether they were applied", Family::default()),
+                content_bytes,
+                batch,
+                last_batch: Arc::default(),
+            }
+        })
     }
 
     pub(crate) fn operation(&self, operation: &'static str, applied: bool) {

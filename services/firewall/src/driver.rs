@@ -15,7 +15,7 @@ use quorate_client::{ConfigStore, Priority};
 use quorate_daemon::{Daemon, Health, telemetry::chain};
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
-    time::{MissedTickBehavior, interval, sleep_until},
+    time::{MissedTickBehavior, interval},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -219,13 +219,7 @@ impl Driver {
         let changed = self.signals.changed.clone();
         let mut turn = 0;
         loop {
-            let deadline = self.keeper.deadline();
-            let due = async {
-                match deadline {
-                    Some(deadline) => sleep_until(deadline.into()).await,
-                    None => std::future::pending().await,
-                }
-            };
+            let due = quorate_daemon::clock::until(self.keeper.deadline());
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = changed.notified() => drop(self.reconcile(false).await),

@@ -1,4 +1,4 @@
-//! The finding that the firewall's status does not show. clusterd derives the others from that status, also for earlier releases.
+//! The finding that the firewall's status does not show. clusterd derives the others from that status.
 
 use quorate_daemon::findings::{Finding, warning};
 use quorate_types::Reason;

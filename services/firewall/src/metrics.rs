@@ -6,6 +6,7 @@ use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge, histogram::Histogram},
     registry::Registry,
 };
+use quorate_daemon::metrics::add;
 
 use crate::driver::FirewallState;
 
@@ -27,34 +28,21 @@ pub(crate) struct FirewallMetrics {
 
 impl FirewallMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
-        let metrics = Self {
-            enabled: Gauge::default(),
-            failed: Gauge::default(),
-            problems: Gauge::default(),
-            apply: Histogram::new(APPLY),
-            failures: Counter::default(),
-            taken_back: Counter::default(),
-        };
         let registry = registry.sub_registry_with_prefix("firewall");
-        registry.register(
-            "enabled",
-            "1 while firewall rules are installed on this node",
-            metrics.enabled.clone(),
-        );
+        let enabled = "1 while firewall rules are installed on this node";
         let failed = "1 while the configured rules cannot be installed on this node; pve-firewall status shows the cause";
-        registry.register("failed", failed, metrics.failed.clone());
         let problems = "Errors in the firewall files; pve-firewall status lists them";
-        registry.register("problems", problems, metrics.problems.clone());
         let apply = "Time taken to install new rules";
-        registry.register("apply_duration_seconds", apply, metrics.apply.clone());
-        registry.register(
-            "apply_failures",
-            "Rule updates that nft failed to apply",
-            metrics.failures.clone(),
-        );
+        let failures = "Rule updates that nft failed to apply";
         let taken_back = "Rule changes that were rolled back because the node lost quorum";
-        registry.register("taken_back", taken_back, metrics.taken_back.clone());
-        metrics
+        Self {
+            enabled: add(registry, "enabled", enabled, Gauge::default()),
+            failed: add(registry, "failed", failed, Gauge::default()),
+            problems: add(registry, "problems", problems, Gauge::default()),
+            apply: add(registry, "apply_duration_seconds", apply, Histogram::new(APPLY)),
+            failures: add(registry, "apply_failures", failures, Counter::default()),
+            taken_back: add(registry, "taken_back", taken_back, Counter::default()),
+        }
     }
 
     /// Called after each reconciliation.

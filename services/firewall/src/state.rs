@@ -87,10 +87,7 @@ impl State {
         if is_stopped {
             return fs::write(&self.stopped, "");
         }
-        match fs::remove_file(&self.stopped) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        quorate_daemon::if_found(fs::remove_file(&self.stopped)).map(drop)
     }
 
     /// A failure is only logged: it must not keep the rules from being installed.

@@ -338,19 +338,18 @@ impl ActiveRing {
 
     fn configuration(&mut self, change: ConfigurationChange, publisher: &Publisher) {
         let now = SystemTime::now();
-        match change {
-            ConfigurationChange::Transitional { ring, members, left } => {
-                for &node in &left {
+        match &change {
+            ConfigurationChange::Transitional { left, .. } => {
+                for &node in left {
                     let left_cleanly = self.announced_shutdown.contains(&node);
                     self.seen.insert(node, Seen { online: false, since: now, left_cleanly });
                 }
-                publisher.publish(ConfigurationEvent::Transitional { ring, members, left });
             }
-            ConfigurationChange::Regular { ring, members, joined } => {
+            ConfigurationChange::Regular { ring, members, .. } => {
                 tracing::info!(%ring, members = ?members.iter().map(|node| node.get()).collect::<Vec<_>>(), "regular configuration");
                 self.announced_shutdown.clear();
                 self.installed = Some(now);
-                for &node in &members {
+                for &node in members {
                     let seen = self.seen.entry(node).or_insert(Seen {
                         online: false,
                         since: now,
@@ -360,9 +359,9 @@ impl ActiveRing {
                         *seen = Seen { online: true, since: now, left_cleanly: false };
                     }
                 }
-                publisher.publish(ConfigurationEvent::Regular { ring, members, joined });
             }
         }
+        publisher.publish(ConfigurationEvent::Changed(change));
     }
 
     pub(crate) fn snapshot(&self, now: Instant) -> UpSnapshot {

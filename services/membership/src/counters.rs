@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use membership_core::srp::{Drop, Stats};
+use strum::VariantArray as _;
 
 /// Counters since the daemon started, by name.
 pub(crate) fn counters(stats: &Stats) -> BTreeMap<String, u64> {
@@ -50,7 +51,7 @@ pub(crate) fn counters(stats: &Stats) -> BTreeMap<String, u64> {
 
 /// Dropped packets by reason, every reason listed.
 pub(crate) fn dropped(stats: &Stats) -> BTreeMap<String, u64> {
-    Drop::ALL.into_iter().map(|reason| (reason.name().to_owned(), stats.dropped(reason))).collect()
+    Drop::VARIANTS.iter().map(|&reason| (reason.name().to_owned(), stats.dropped(reason))).collect()
 }
 
 #[cfg(test)]
@@ -60,7 +61,7 @@ mod tests {
     #[test]
     fn every_drop_reason_is_listed_even_when_it_never_happened() {
         let dropped = dropped(&Stats::default());
-        assert_eq!(dropped.len(), Drop::ALL.len());
+        assert_eq!(dropped.len(), Drop::VARIANTS.len());
         assert_eq!(dropped.get("malformed"), Some(&0));
     }
 }

@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use membership_core::srp::ConfigurationChange::{Regular, Transitional};
 use membership_core::stack::{Input, LeaveReason};
 use nix::sys::resource::Resource;
 use quorate_daemon::{listen::ListenError, server::BoundServer};
@@ -178,8 +179,8 @@ impl Publisher {
     /// Publishes a change. The view is updated first, so a subscriber never sees an event before its view.
     pub(crate) fn publish(&self, event: ConfigurationEvent) {
         self.view.send_modify(|view| match &event {
-            ConfigurationEvent::Transitional { .. } => view.synchronised = false,
-            ConfigurationEvent::Regular { ring, members, .. } => {
+            ConfigurationEvent::Changed(Transitional { .. }) => view.synchronised = false,
+            ConfigurationEvent::Changed(Regular { ring, members, .. }) => {
                 *view = RingView { up: true, ring: *ring, members: members.clone(), synchronised: false };
             }
             ConfigurationEvent::Synchronised { .. } => view.synchronised = true,

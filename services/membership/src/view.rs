@@ -6,7 +6,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use membership_core::{knet, srp::StateName};
+use membership_core::{
+    knet,
+    srp::{ConfigurationChange, StateName},
+};
 use quorate_types::{NodeId, RingId};
 
 use crate::transport::LinkCounters;
@@ -27,24 +30,8 @@ pub struct RingView {
 /// A change of configuration, for watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigurationEvent {
-    /// Members of the old ring that move together.
-    Transitional {
-        /// The next ring.
-        ring: RingId,
-        /// Members that move to it.
-        members: Vec<NodeId>,
-        /// Members that have left.
-        left: Vec<NodeId>,
-    },
-    /// The new ring.
-    Regular {
-        /// Its id.
-        ring: RingId,
-        /// Its members.
-        members: Vec<NodeId>,
-        /// Members that have joined.
-        joined: Vec<NodeId>,
-    },
+    /// A transitional or a regular configuration.
+    Changed(ConfigurationChange),
     /// The synchronisation after a regular configuration is complete.
     Synchronised {
         /// The ring.

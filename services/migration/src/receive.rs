@@ -281,7 +281,7 @@ async fn attach(node: &Node, begin: &Begin) -> Result<Qmp> {
     Ok((commands, qmp_output))
 }
 
-/// The error in a reply to [`WATCH_SPACE`]. An older guestd passes the command to QEMU, which rejects it with another class.
+/// The error in a reply to [`WATCH_SPACE`]. Only one class of error is a shortage.
 fn shortage(reply: QmpReply) -> Option<Status> {
     match reply.result? {
         QmpResult::Error(error) if error.class == "StorageFull" => {

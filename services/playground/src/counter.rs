@@ -3,13 +3,9 @@
 //! It is a boot sector without an operating system (`integration/nodes/guests/data`) that prints a line with the next number nine times
 //! a second on its serial port. It needs 16 MiB, and no help of the processor.
 
-use std::{
-    fs::OpenOptions,
-    io,
-    os::unix::fs::FileExt as _,
-    path::PathBuf,
-    process::{Command, Stdio},
-};
+use std::{fs::OpenOptions, io, os::unix::fs::FileExt as _, path::PathBuf};
+
+use quorate_program::Program;
 
 use crate::Node;
 
@@ -35,11 +31,8 @@ pub const MACHINE: [&str; 12] = [
 /// Whether QEMU is there.
 #[must_use]
 pub fn has_qemu() -> bool {
-    let runs = |program: &&str| {
-        let said =
-            Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
-        said.is_ok_and(|status| status.success())
-    };
+    let runs =
+        |program: &&str| Program::new(program, "qemu-system-x86").arg("--version").run_blocking().is_ok();
     ["qemu-system-x86_64", "qemu-img"].iter().all(runs)
 }
 

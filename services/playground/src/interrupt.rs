@@ -1,20 +1,21 @@
 //! The signals that end `playground` itself. Its nodes have process groups of their own: no Ctrl-C reaches them, so
 //! whoever starts nodes for a while has to take them down.
 
-use std::fmt;
-
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::Error;
 
 /// A signal that ends the program.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub enum Interrupt {
     /// SIGHUP: the terminal was closed.
+    #[display("SIGHUP")]
     Hangup,
     /// SIGINT: Ctrl-C.
+    #[display("SIGINT")]
     Interrupt,
     /// SIGTERM.
+    #[display("SIGTERM")]
     Terminate,
 }
 
@@ -27,16 +28,6 @@ impl Interrupt {
             Self::Interrupt => 130,
             Self::Terminate => 143,
         }
-    }
-}
-
-impl fmt::Display for Interrupt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Hangup => "SIGHUP",
-            Self::Interrupt => "SIGINT",
-            Self::Terminate => "SIGTERM",
-        })
     }
 }
 

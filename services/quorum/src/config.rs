@@ -43,19 +43,11 @@ impl Cluster {
             wait_for_all: options.wait_for_all,
             last_man_standing: options.last_man_standing,
             last_man_standing_window: Duration::from_millis(options.last_man_standing_window.into()),
-            auto_tie_breaker: options.auto_tie_breaker.as_ref().map(tie_breaker),
+            auto_tie_breaker: options.auto_tie_breaker.clone(),
             allow_downscale: options.allow_downscale,
             expected_votes_tracking: options.expected_votes_tracking,
             device: self.conf.device_votes().map(|votes| DeviceConfig { votes }),
         }
-    }
-}
-
-fn tie_breaker(rule: &corosync_conf::TieBreaker) -> quorum_core::TieBreaker {
-    match rule {
-        corosync_conf::TieBreaker::Lowest => quorum_core::TieBreaker::Lowest,
-        corosync_conf::TieBreaker::Highest => quorum_core::TieBreaker::Highest,
-        corosync_conf::TieBreaker::List(nodes) => quorum_core::TieBreaker::List(nodes.clone()),
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::{future, stream::Stream};
-use quorate_daemon::{Daemon, Health, telemetry::chain};
+use quorate_daemon::{Daemon, Health, clock::until, telemetry::chain};
 use quorate_proto::quorum::v1::{QuorumStatus, quorum_service_server::SERVICE_NAME};
 use quorum_core::{Input, NodeState, NodeVotes, Output, Status, Votequorum};
 use tokio::sync::{mpsc, oneshot};
@@ -458,7 +458,7 @@ impl Driver {
         if let Some(status) = self.engine.as_ref().map(Votequorum::status)
             && self.ring == Ring::Synchronised
         {
-            let nodes = status.nodes.iter().map(|node| (node.node, state_for_device(node.state))).collect();
+            let nodes = status.nodes.iter().map(|node| (node.node, node.state)).collect();
             self.notify_device(qdevice_core::Input::Quorum { quorate: status.quorate, nodes });
         }
         let mut has_changed = self.follow_standby();
@@ -583,23 +583,6 @@ async fn reload_role(daemon: &Daemon) -> Result<Role, Error> {
     Ok(read.await.map_err(|_| Error::Stopping)??)
 }
 
-const fn state_for_device(state: NodeState) -> qdevice_core::NodeState {
-    match state {
-        NodeState::Member => qdevice_core::NodeState::Member,
-        NodeState::Dead => qdevice_core::NodeState::Dead,
-        NodeState::Leaving => qdevice_core::NodeState::Leaving,
-    }
-}
-
 fn engine_of(role: &Role, tracked: Option<u32>) -> Option<Votequorum> {
     role.membership().map(|cluster| Votequorum::new(cluster.me, cluster.quorum_config(), tracked))
-}
-
-async fn until(deadline: Option<Instant>) {
-    match deadline {
-        // tokio's timer has a resolution of 1 ms, and would delay a deadline that is already due.
-        Some(deadline) if deadline <= Instant::now() => {}
-        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
-        None => future::pending().await,
-    }
 }

@@ -52,11 +52,9 @@ impl TrackingFile {
 
     /// The stored number, if there is one.
     pub(crate) fn load(&self) -> Result<Option<u32>, TrackingError> {
-        let text = match fs::read_to_string(&self.path) {
-            Ok(text) => text,
-            Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(TrackingError::Read { path: self.path.clone(), source }),
-        };
+        let unreadable = |source| TrackingError::Read { path: self.path.clone(), source };
+        let text = quorate_daemon::if_found(fs::read_to_string(&self.path)).map_err(unreadable)?;
+        let Some(text) = text else { return Ok(None) };
         let votes = text.trim().parse();
         votes.map(Some).map_err(|source| TrackingError::Malformed { path: self.path.clone(), source })
     }

@@ -4,7 +4,6 @@
 use std::{
     io::{self, BufRead as _, IsTerminal as _},
     net::IpAddr,
-    process::{Command, Stdio},
 };
 
 use quorate_pki::token::JoinToken;
@@ -15,6 +14,7 @@ use crate::{
     client::Client,
     error::Error,
     output::note,
+    pvecm::ssh,
 };
 
 /// Adds the member's root password and its confirmed fingerprint to the request. A token is accepted in place of the password.
@@ -83,14 +83,9 @@ pub(super) async fn token_over_ssh(address: &str, client: &Client) -> Result<Str
     };
     blocking(move || {
         let remote = format!("pvecm token create --lifetime 5m --node {name}");
-        let mut ssh = Command::new("ssh");
-        ssh.args(["-l", "root", "--", &host, &remote]).stdin(Stdio::null()).stderr(Stdio::inherit());
-        let output = ssh.output().map_err(|error| failed(format!("cannot start ssh: {error}")))?;
-        if !output.status.success() {
-            return Err(failed(format!("'{remote}' as root@{host} failed with {}", output.status)));
-        }
+        let what = format!("'{remote}' as root@{host}");
+        let printed = ssh::run(ssh::as_root(&host, &[], &remote), &what).map_err(failed)?;
         // The remote shell's startup files may print too.
-        let printed = String::from_utf8_lossy(&output.stdout);
         let token = printed.lines().find(|line| line.parse::<JoinToken>().is_ok());
         token.map(|token| token.trim().to_owned()).ok_or_else(|| failed(format!("{host} returned no token")))
     })
@@ -100,14 +95,8 @@ pub(super) async fn token_over_ssh(address: &str, client: &Client) -> Result<Str
 /// Revokes a token of [`token_over_ssh`] that a dry run or a failed join has left, if ssh needs no prompt for that.
 pub(super) async fn revoke_over_ssh(address: &str, token: &str) {
     let Ok(token) = token.parse::<JoinToken>() else { return };
-    let (host, id) = (host_of(address).to_owned(), token.id);
-    let revoked = blocking(move || {
-        let mut ssh = Command::new("ssh");
-        ssh.args(["-o", "BatchMode=yes", "-o", "ConnectTimeout=5", "-l", "root", "--", &host]);
-        let output = ssh.arg(format!("pvecm token revoke {id}")).stdin(Stdio::null()).output();
-        Ok(output.is_ok_and(|output| output.status.success()))
-    });
-    if !revoked.await.unwrap_or(false) {
+    let (id, options) = (token.id, ["BatchMode=yes", "ConnectTimeout=5"]);
+    if ssh::as_root(host_of(address), &options, &format!("pvecm token revoke {id}")).run().await.is_err() {
         note(format!("join token {id} was not revoked; if it is unused, it expires within five minutes"));
     }
 }

@@ -1,13 +1,10 @@
 //! Signs a request on the QNetd server over ssh. This runs in the client because it needs the user's ssh keys and agent.
 
-use std::{
-    io::{self, IsTerminal as _, Write as _},
-    process::{Command, Stdio},
-};
+use std::io::{self, IsTerminal as _};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-use crate::error::Error;
+use crate::{error::Error, pvecm::ssh};
 
 /// Separates the two certificates in the script's output.
 const MARK: &str = "== cluster ==";
@@ -33,22 +30,9 @@ pub(super) fn sign(address: &str, cluster: &str, request: &[u8]) -> Result<(Vec<
     }
     // On a terminal, ssh may ask for the host key's confirmation and for root's password.
     let batch_mode = if io::stdin().is_terminal() { "BatchMode=no" } else { "BatchMode=yes" };
-    let mut child = Command::new("ssh")
-        .args(["-o", batch_mode, "-l", "root", address, &SCRIPT.replace("NAME", cluster)])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .map_err(|error| failed(format!("cannot start ssh: {error}")))?;
-    if let Some(mut stdin) = child.stdin.take() {
-        // If ssh exits early, it prints the cause itself.
-        let _ = stdin.write_all(STANDARD.encode(request).as_bytes());
-    }
-    let output = child.wait_with_output().map_err(|error| failed(error.to_string()))?;
-    if !output.status.success() {
-        return Err(failed(format!("signing as root@{address} failed with {}", output.status)));
-    }
-    parse(&String::from_utf8_lossy(&output.stdout))
-        .ok_or_else(|| failed(format!("unexpected output from {address}")))
+    let call = ssh::as_root(address, &[batch_mode], &SCRIPT.replace("NAME", cluster));
+    let printed = ssh::run(call.input(STANDARD.encode(request)), &format!("signing as root@{address}"));
+    parse(&printed.map_err(failed)?).ok_or_else(|| failed(format!("unexpected output from {address}")))
 }
 
 fn parse(answer: &str) -> Option<(Vec<u8>, Vec<u8>)> {
@@ -58,6 +42,8 @@ fn parse(answer: &str) -> Option<(Vec<u8>, Vec<u8>)> {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
 
     #[test]

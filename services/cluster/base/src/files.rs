@@ -44,11 +44,7 @@ pub fn replace_state(path: &Path, value: &impl Serialize, mode: u32) -> Result<(
 /// # Errors
 /// `FILE_NOT_WRITTEN`, which the API uses for all I/O errors of these files.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
-    match fs::read(path) {
-        Ok(content) => Ok(Some(content)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed("read", path, &error)),
-    }
+    quorate_daemon::if_found(fs::read(path)).map_err(|error| failed("read", path, &error))
 }
 
 /// Removes a file durably, if it exists.

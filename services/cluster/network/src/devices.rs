@@ -183,11 +183,9 @@ pub(super) fn entries(root: &Root, directory: &str) -> Result<Entries, String> {
 /// Reads a file. A missing one is empty, because its device may just have been removed.
 fn read(directory: &Path, name: &str) -> Result<String, String> {
     let path = directory.join(name);
-    match fs::read(&path) {
-        Ok(content) => Ok(String::from_utf8_lossy(&content).trim().to_owned()),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
-        Err(error) => Err(format!("cannot read {}: {error}", path.display())),
-    }
+    let content = quorate_daemon::if_found(fs::read(&path))
+        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    Ok(String::from_utf8_lossy(&content.unwrap_or_default()).trim().to_owned())
 }
 
 #[cfg(test)]

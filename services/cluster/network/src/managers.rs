@@ -82,10 +82,7 @@ fn other_manager(root: &Root, link: &Link) -> Result<Option<String>, String> {
 
 /// Turns the error of a missing file into `None`.
 fn found<T>(path: &str, result: io::Result<T>) -> Result<Option<T>, String> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some).map_err(|error| format!("cannot read /{path}: {error}")),
-    }
+    quorate_daemon::if_found(result).map_err(|error| format!("cannot read /{path}: {error}"))
 }
 
 /// Whether `NetworkManager` generated this connection only to describe a link that another program configures. In doubt, the

@@ -94,11 +94,10 @@ pub(super) fn discard(root: &Root) -> Result<()> {
 
 /// Whether a file of the host has exactly this text.
 pub(super) fn holds(root: &Root, path: &str, text: &str) -> Result<bool, String> {
-    match fs::read(below(root, path)) {
-        Ok(content) => Ok(content == text.as_bytes()),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(format!("cannot read {path}: {error}")),
-    }
+    let content = quorate_daemon::if_found(fs::read(below(root, path)));
+    Ok(content
+        .map_err(|error| format!("cannot read {path}: {error}"))?
+        .is_some_and(|it| it == text.as_bytes()))
 }
 
 pub(super) fn parse(root: &Root, text: &str) -> Config {

@@ -203,9 +203,7 @@ impl Drop for SpoolDirectory {
 
 /// Deletes spooled uploads. They contain private keys, so a failure is logged.
 pub(super) fn clear(directory: &Path) {
-    if let Err(error) = std::fs::remove_dir_all(directory)
-        && error.kind() != io::ErrorKind::NotFound
-    {
+    if let Err(error) = quorate_daemon::if_found(std::fs::remove_dir_all(directory)) {
         tracing::warn!(%error, path = %directory.display(), "cannot delete an uploaded database");
     }
 }

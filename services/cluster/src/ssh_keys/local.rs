@@ -69,11 +69,9 @@ pub(super) fn authorized_keys(root: &Path) -> Result<String, Error> {
 
 /// A file of keys, whose comments may have any encoding. A missing file is empty.
 fn read(path: &Path) -> Result<String, Error> {
-    match fs::read(path) {
-        Ok(content) => Ok(String::from_utf8_lossy(&content).into_owned()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Err(source) => Err(Error::Read { path: path.to_owned(), source }),
-    }
+    let content = quorate_daemon::if_found(fs::read(path))
+        .map_err(|source| Error::Read { path: path.to_owned(), source })?;
+    Ok(String::from_utf8_lossy(&content.unwrap_or_default()).into_owned())
 }
 
 /// The public keys of this host's SSH server.

@@ -3,10 +3,12 @@
 //! The sum modulo 2^256 does not depend on the order of the entries, so adding, replacing and removing an
 //! entry costs one addition. It finds accidents, not forgeries: members of a cluster trust each other.
 
-use std::fmt;
-
 /// A sum of SHA-256 values modulo 2^256; zero for no entries.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, derive_more::Display, derive_more::Debug,
+)]
+#[display("{}", data_encoding::HEXLOWER.encode_display(&self.to_bytes()))]
+#[debug("{self}")]
 pub struct Checksum([u64; 4]);
 
 impl Checksum {
@@ -47,18 +49,6 @@ impl Checksum {
 
 fn limbs(bytes: &[u8; 32]) -> impl Iterator<Item = u64> + '_ {
     bytes.as_chunks::<8>().0.iter().copied().map(u64::from_le_bytes)
-}
-
-impl fmt::Display for Checksum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        data_encoding::HEXLOWER.encode_write(&self.to_bytes(), f)
-    }
-}
-
-impl fmt::Debug for Checksum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
 }
 
 #[cfg(test)]

@@ -6,8 +6,6 @@
 //! The idea is the leader epoch of replicated logs; the uniqueness argument is that of Raft's terms: an
 //! epoch is used only after all participants of a quorate round have stored their promise of it.
 
-use std::fmt;
-
 use quorate_types::RingId;
 
 use crate::tree::EMPTY_VERSION;
@@ -20,7 +18,8 @@ pub const EPOCHS_MAX: usize = 512;
 ///
 /// Ordered by ring sequence, representative, round. The default, all zero, is the *local* epoch, in which a
 /// stand-alone node writes. It is lower than any other and never common to two replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, derive_more::Display)]
+#[display("{rep:x}.{seq:x}/{round}")]
 pub struct Epoch {
     /// Sequence of the ring.
     pub seq: u64,
@@ -44,12 +43,6 @@ impl Epoch {
             Some(round) => Self { round, ..promised },
             None => Self { seq: promised.seq.saturating_add(1), round: 0, ..promised },
         }
-    }
-}
-
-impl fmt::Display for Epoch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}.{:x}/{}", self.rep, self.seq, self.round)
     }
 }
 

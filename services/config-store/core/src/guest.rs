@@ -2,14 +2,13 @@
 //!
 //! The rules are pmxcfs's.
 
-use std::fmt;
-
 use quorate_types::NodeName;
 
 use crate::path::ConfigPath;
 
 /// The guest type of a configuration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display(rename_all = "snake_case")]
 pub enum GuestKind {
     /// A virtual machine, below `qemu-server/`.
     Qemu,
@@ -17,16 +16,6 @@ pub enum GuestKind {
     Lxc,
     /// A container of the legacy kind, below `openvz/`.
     Openvz,
-}
-
-impl fmt::Display for GuestKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Qemu => "qemu",
-            Self::Lxc => "lxc",
-            Self::Openvz => "openvz",
-        })
-    }
 }
 
 /// A path of the form `nodes/<node>/{qemu-server|lxc|openvz}/<vmid>.conf`, parsed.

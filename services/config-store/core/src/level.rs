@@ -2,10 +2,8 @@
 //!
 //! See `services/membership/core/README.md`, "Config store levels".
 
-use std::fmt;
-
 /// A protocol level of the config store. Each level includes all lower ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub struct Level(u8);
 
 impl Level {
@@ -25,12 +23,6 @@ impl Level {
     #[must_use]
     pub const fn get(self) -> u8 {
         self.0
-    }
-}
-
-impl fmt::Display for Level {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

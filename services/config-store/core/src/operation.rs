@@ -17,7 +17,7 @@
 //!
 //! A file's content follows this header, or is sent in parts (`message.rs`). Little-endian.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -36,7 +36,9 @@ pub const CALLER_TAG: u16 = 1;
 pub const CALLER_MAX: usize = 255;
 
 /// Identifies a request across retries, nodes and restarts: 16 bytes from the client or its daemon.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Display, derive_more::Debug)]
+#[display("{}", data_encoding::HEXLOWER.encode_display(&self.0))]
+#[debug("{self}")]
 pub struct RequestId(pub [u8; 16]);
 
 /// Lexicographic byte order, without a call of `memcmp` for each key of a search.
@@ -50,18 +52,6 @@ impl Ord for RequestId {
 impl PartialOrd for RequestId {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
-    }
-}
-
-impl fmt::Display for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        data_encoding::HEXLOWER.encode_write(&self.0, f)
-    }
-}
-
-impl fmt::Debug for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 

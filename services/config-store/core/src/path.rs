@@ -2,7 +2,7 @@
 //!
 //! The limits and the rejected names follow pmxcfs.
 
-use std::{fmt, str::FromStr, sync::Arc};
+use std::{str::FromStr, sync::Arc};
 
 /// Longest name of one entry in bytes, as in pmxcfs.
 pub const NAME_MAX: usize = 255;
@@ -45,7 +45,8 @@ pub enum PathError {
 
 /// A path of the tree without a leading slash, like `nodes/hp1/qemu-server/100.conf`; the empty path is
 /// the root. UTF-8, names of 1 to 255 bytes, none of them `.` or `..`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display, derive_more::Debug)]
+#[debug("{_0:?}")]
 pub struct ConfigPath(Arc<str>);
 
 impl ConfigPath {
@@ -128,18 +129,6 @@ impl FromStr for ConfigPath {
             path.split('/').try_for_each(|name| check_name(name, path))?;
         }
         Ok(Self(Arc::from(path)))
-    }
-}
-
-impl fmt::Display for ConfigPath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl fmt::Debug for ConfigPath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

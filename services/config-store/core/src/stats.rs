@@ -3,10 +3,6 @@
 /// Counts since the replica was loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stats {
-    /// Operations performed.
-    pub operations_performed: u64,
-    /// Operations rejected.
-    pub operations_rejected: u64,
     /// Operations recognised as repetitions.
     pub operations_repeated: u64,
     /// Operations dropped because they were meant for another epoch; their originators send them again.

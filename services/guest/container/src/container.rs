@@ -233,8 +233,6 @@ pub(crate) fn save_run_state(directory: &Path, run_state: &RunState) -> Result<(
 
 /// What was written down; `None` if there is no container.
 pub(crate) fn load_run_state(directory: &Path) -> io::Result<Option<RunState>> {
-    match fs::read(directory.join(RUN_STATE_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
-    }
+    let bytes = quorate_daemon::if_found(fs::read(directory.join(RUN_STATE_FILE)))?;
+    Ok(bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose()?)
 }

@@ -4,7 +4,7 @@
 //! clock, and spares the next node the wait for image locks. All other QMP commands are held back meanwhile, so an operation in
 //! progress sees only a slow QEMU, and cannot resume it.
 
-use std::{fs, io, sync::Arc, time::Duration};
+use std::{fs, sync::Arc, time::Duration};
 
 use guestd_host::guard::lasts;
 use guestd_qemu::{
@@ -195,11 +195,7 @@ async fn resume(fencing: &Fencing, vm: &Vm) -> Result<(), Error> {
     }
     let Some(from) = suspended_from else { return Ok(()) };
     let flushed = RuntimeFiles(&vm.directory).flushed();
-    if let Err(error) = fs::remove_file(&flushed)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        return Err(Error::file(flushed)(error));
-    }
+    quorate_daemon::if_found(fs::remove_file(&flushed)).map_err(Error::file(flushed))?;
     set_active(vm, true).await?;
     if from == SuspendedFrom::Running && execute(vm, "query-status", Value::Null).await?["status"] == "paused"
     {

@@ -4,7 +4,7 @@
 //! after the marks have been read again in the lease's current epoch. So without guestd or the storage, the VM stays frozen.
 //! The record precedes the first guard and the first such disk, and lasts until the VM exits.
 
-use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fs, path::Path, sync::Arc, time::Duration};
 
 use guestd_host::guard::{guard_epoch, lasts, require_volume_check};
 use guestd_qemu::vm::kill_vm;
@@ -116,10 +116,7 @@ async fn watch(fencing: Arc<Fencing>, vmid: Vmid) {
 
 /// The text of a file; `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, Error> {
-    match fs::read_to_string(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        text => text.map(Some).map_err(Error::file(path)),
-    }
+    quorate_daemon::if_found(fs::read_to_string(path)).map_err(Error::file(path))
 }
 
 impl Fencing {

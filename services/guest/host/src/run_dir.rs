@@ -26,10 +26,8 @@ pub fn create(directory: &Path) -> Result<(), Error> {
 
 /// Fails if the run directories in `parent` cannot be listed. Their guests would count as stopped, and lose their leases.
 pub fn check_readable(parent: &Path) -> Result<(), Error> {
-    match fs::read_dir(parent).and_then(|mut entries| entries.try_for_each(|entry| entry.map(drop))) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        listed => listed.map_err(Error::file(parent)),
-    }
+    let listed = fs::read_dir(parent).and_then(|mut entries| entries.try_for_each(|entry| entry.map(drop)));
+    quorate_daemon::if_found(listed).map(drop).map_err(Error::file(parent))
 }
 
 /// Repeats a read below `/run` or `/proc` until it succeeds. Such a read fails while descriptors or memory are exhausted.

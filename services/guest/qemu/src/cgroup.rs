@@ -94,9 +94,7 @@ fn set(vm: &Vm, CpuShare { limit, weight }: CpuShare) -> Result<(), String> {
 /// Removes the cgroup of a QEMU that has exited, if it had one.
 pub(crate) fn remove(directory: &Path) {
     let Ok(cgroup) = fs::read_to_string(directory.join(RECORD)).map(PathBuf::from) else { return };
-    if let Err(error) = fs::remove_dir(&cgroup)
-        && error.kind() != io::ErrorKind::NotFound
-    {
+    if let Err(error) = quorate_daemon::if_found(fs::remove_dir(&cgroup)) {
         tracing::warn!(%error, path = %cgroup.display(), "cannot remove the VM's cgroup");
     }
 }

@@ -32,10 +32,7 @@ pub(crate) fn duplicate(
     let (process, mut found) = (pidfd_open(pid, PidfdFlags::empty())?, Vec::new());
     for entry in fs::read_dir(descriptors)? {
         let link = entry?.path();
-        let target = match fs::read_link(&link) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            target => target?,
-        };
+        let Some(target) = quorate_daemon::if_found(fs::read_link(&link))? else { continue };
         if let Some(number) = link.file_name().and_then(|number| number.to_str()?.parse().ok())
             && is_wanted(&link, &target)?
         {

@@ -7,6 +7,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::Registry,
 };
+use quorate_daemon::metrics::add;
 use quorate_proto::guest::v1::Storage;
 
 /// Upper bounds of the durations of a start, in seconds.
@@ -35,25 +36,18 @@ pub struct GuestMetrics {
 impl GuestMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let registry = registry.sub_registry_with_prefix("guest");
-        let metrics = Self {
-            running: Gauge::default(),
-            failures: Counter::default(),
-            start: Histogram::new(START),
-            storage_online: Family::default(),
-            storage_size: Family::default(),
-            storage_free: Family::default(),
-        };
-        registry.register("running", "Guests with a running process on this node", metrics.running.clone());
         let failures = "Unexpected exits of guest processes; the cluster log has the cause of each";
-        registry.register("failures", failures, metrics.failures.clone());
         let start = "Time from a start request until the guest is running";
-        registry.register("start_duration_seconds", start, metrics.start.clone());
         let online = "1 while a storage that is enabled on this node responds";
-        registry.register("storage_online", online, metrics.storage_online.clone());
-        registry.register("storage_size_bytes", "Size of an online storage", metrics.storage_size.clone());
         let free = "Space that is available on an online storage";
-        registry.register("storage_free_bytes", free, metrics.storage_free.clone());
-        metrics
+        Self {
+            running: add(registry, "running", "Guests with a running process on this node", Gauge::default()),
+            failures: add(registry, "failures", failures, Counter::default()),
+            start: add(registry, "start_duration_seconds", start, Histogram::new(START)),
+            storage_online: add(registry, "storage_online", online, Family::default()),
+            storage_size: add(registry, "storage_size_bytes", "Size of an online storage", Family::default()),
+            storage_free: add(registry, "storage_free_bytes", free, Family::default()),
+        }
     }
 
     /// Replaces the series of all storages.

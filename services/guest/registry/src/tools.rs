@@ -11,19 +11,17 @@ use std::{
     fs::{self, File, TryLockError},
     io,
     path::{Path, PathBuf},
-    process::{ExitStatus, Stdio},
+    process::ExitStatus,
     time::Duration,
 };
 
 use guestd_host::run_dir;
 use parking_lot::Mutex;
 use quorate_formats::guest::VolumeId;
+use quorate_program::Program;
 use quorate_storage::tracking::Orphan;
 use quorate_types::Vmid;
-use tokio::{
-    process::Command,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{Registry, error::VolumeError};
@@ -101,7 +99,7 @@ pub async fn run(registry: &Registry, vmid: Vmid, program: &str, arguments: &[&O
     let status = execute(&path, program, arguments).await;
     let output = fs::read(&path).unwrap_or_default();
     let _ = fs::remove_file(&path);
-    let status = status.map_err(|error| format!("cannot run {program}: {error}"))?;
+    let status = status?;
     // e2fsck reports with 1 that it has repaired the file system.
     if status.success() || program == "e2fsck" && status.code() == Some(1) {
         return Ok(());
@@ -111,14 +109,15 @@ pub async fn run(registry: &Registry, vmid: Vmid, program: &str, arguments: &[&O
     Err(format!("{program} failed: {}", lines[lines.len().saturating_sub(MESSAGE_LINES)..].join("; ")))
 }
 
-async fn execute(path: &Path, program: &str, arguments: &[&OsStr]) -> io::Result<ExitStatus> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    // With a pipe, the tool's first message after guestd's exit would kill it.
-    let output = File::create(path)?;
-    output.try_lock()?;
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).process_group(0);
-    command.status().await
+async fn execute(path: &Path, program: &str, arguments: &[&OsStr]) -> Result<ExitStatus, String> {
+    let open = || {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let output = File::create(path)?;
+        output.try_lock()?;
+        Ok(output)
+    };
+    let output = open().map_err(|error: io::Error| format!("cannot run {program}: {error}"))?;
+    Ok(Program::new(program, "e2fsprogs").args(arguments).log_to(output).detached().output().await?.status)
 }
 
 /// Finds the tools of an earlier guestd, and takes the lock of each guest that one still resizes. Call it before serving.
@@ -131,10 +130,7 @@ pub async fn reattach_all(registry: &Registry) {
         }
         let vmid = entry.file_name().to_str().and_then(|name| name.parse::<Vmid>().ok());
         let Some(vmid) = vmid else { continue };
-        let open = || match File::open(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            opened => opened.map(Some),
-        };
+        let open = || quorate_daemon::if_found(File::open(&path));
         let Some(file) = run_dir::retry_read(&path, open).await else { continue };
         let guest_lock = registry.lock_guest(vmid).await;
         tracing::info!(vmid = vmid.get(), "waiting for the file system tool of an interrupted resize");
@@ -157,6 +153,7 @@ pub async fn reattach_all(registry: &Registry) {
 mod tests {
     use quorate_storage::tracking::Mark;
     use test_support::wait;
+    use tokio::process::Command;
 
     use super::*;
     use crate::testing::{FakeStore, registry};

@@ -1,6 +1,6 @@
 //! Reads and writes the state files in `var/lib/quorate/guestd/replication/VMID/`, which have format 1.
 
-use std::{fs, io, path::PathBuf};
+use std::{fs, path::PathBuf};
 
 use guestd_volumes::blocking;
 use quorate_daemon::{
@@ -16,10 +16,8 @@ use crate::{Error, Result, error::rejected};
 /// Reads a file. Returns `None` if it is missing or damaged, and fails if a later release has written it.
 pub(super) async fn read<T: DeserializeOwned>(vmid: Vmid, path: PathBuf) -> Result<Option<T>> {
     let file = path.clone();
-    let content = match blocking(move || fs::read(file)).await {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        content => content.map_err(Error::file(&path))?,
-    };
+    let content = quorate_daemon::if_found(blocking(move || fs::read(file)).await);
+    let Some(content) = content.map_err(Error::file(&path))? else { return Ok(None) };
     match Format::V1.parse(path.display(), &content) {
         Ok(value) => Ok(Some(value)),
         Err(quorate_state::Error::Newer(newer)) => Err(rejected(vmid, Reason::StateFormatNewer, newer)),

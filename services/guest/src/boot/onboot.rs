@@ -17,7 +17,7 @@ use quorate_daemon::{Health, atomic_file, host_power, telemetry::chain};
 use quorate_formats::{
     guest::{
         VmConfig,
-        startup::{self, Startup, Step},
+        startup::{self, Step},
     },
     node_options::{self, NodeOptions},
 };
@@ -34,7 +34,10 @@ use crate::{
         hold::Resume,
         onboot::{Delayed, NODES_TIMEOUT},
     },
-    ops::power::start::{self, StartOptions},
+    ops::power::{
+        bulk::startup_of,
+        start::{self, StartOptions},
+    },
 };
 
 /// How long, in total, guests that have an `order` and wait for a storage delay the guests after them.
@@ -58,9 +61,7 @@ const HEALTH_NAME: &str = "onboot";
 pub(crate) fn remove_marker(guests: &Guests) {
     guests.onboot.queue.end_boot();
     let marker = guests.run_dir().join(MARKER_FILE);
-    if let Err(error) = fs::remove_file(&marker)
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
+    if let Err(error) = quorate_daemon::if_found(fs::remove_file(&marker)) {
         tracing::warn!(%error, path = %marker.display(), "cannot remove the onboot marker; no guest will start after a soft reboot");
     }
 }
@@ -173,11 +174,6 @@ fn note_outage(guests: &Guests, vmid: Vmid, cause: &str) {
 /// Sleeps, unless the task is cancelled.
 async fn pause(delay: Duration) -> Result<(), tonic::Status> {
     quorate_task::cancellation().run_until_cancelled(sleep(delay)).await.ok_or_else(quorate_task::cancelled)
-}
-
-/// An invalid `startup` draws a warning elsewhere, and must not prevent the start.
-fn startup_of(config: &VmConfig) -> Startup {
-    Startup::parse(config.get("startup").unwrap_or_default()).unwrap_or_default()
 }
 
 /// The result of a guest's turn.

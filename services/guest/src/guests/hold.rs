@@ -25,10 +25,7 @@ struct Record {
 }
 
 fn read(path: &Path) -> io::Result<BTreeSet<Vmid>> {
-    let content = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        content => content?,
-    };
+    let Some(content) = quorate_daemon::if_found(fs::read(path))? else { return Ok(BTreeSet::new()) };
     let record: Record = Format::V1.parse(path.display(), &content).map_err(io::Error::other)?;
     record.guests.into_iter().map(|vmid| Vmid::try_from(vmid).map_err(io::Error::other)).collect()
 }

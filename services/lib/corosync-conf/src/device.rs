@@ -2,6 +2,7 @@
 
 use quorate_formats::syntax::property;
 use quorate_types::NodeId;
+pub use quorate_types::corosync::{DeviceAlgorithm, DeviceTieBreaker, DeviceTls};
 
 use crate::{
     Reason, Tree,
@@ -42,57 +43,6 @@ pub struct DeviceNet {
     pub keep_active_partition: bool,
     /// `connect_timeout`, default 0.8 times `timeout`.
     pub connect_timeout: Option<u32>,
-}
-
-/// `quorum.device.net.tls`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum DeviceTls {
-    /// `off`
-    Off,
-    /// `on`: if the arbiter can.
-    #[default]
-    On,
-    /// `required`
-    Required,
-}
-
-/// `quorum.device.net.algorithm`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum DeviceAlgorithm {
-    /// `test`
-    Test,
-    /// `ffsplit`
-    #[default]
-    Ffsplit,
-    /// `2nodelms`
-    TwoNodeLms,
-    /// `lms`
-    Lms,
-}
-
-impl DeviceAlgorithm {
-    /// As it is written.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Test => "test",
-            Self::Ffsplit => "ffsplit",
-            Self::TwoNodeLms => "2nodelms",
-            Self::Lms => "lms",
-        }
-    }
-}
-
-/// `quorum.device.net.tie_breaker`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum DeviceTieBreaker {
-    /// `lowest`
-    #[default]
-    Lowest,
-    /// `highest`
-    Highest,
-    /// A node id.
-    Node(NodeId),
 }
 
 /// Default of `timeout` in milliseconds. Source: corosync-qdevice(8).

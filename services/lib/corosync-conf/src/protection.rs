@@ -3,42 +3,12 @@
 //! Source: corosync.conf(5), checked against `corosync -t` 3.1.7: `secauth: on` means aes256 and sha256, each of
 //! the two other options overrides its half, a cipher needs a hash, and only knet can protect anything.
 
+pub use quorate_types::corosync::{Cipher, Hash};
+
 use crate::{
     Reason, Transport,
     read::{Mistakes, SWITCH, SWITCH_WORDS, Scope},
 };
-
-/// `crypto_cipher`: what hides the packets' content.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Cipher {
-    /// Packets can be read by anybody.
-    #[default]
-    None,
-    /// AES with a key of 128 bits.
-    Aes128,
-    /// AES with a key of 192 bits.
-    Aes192,
-    /// AES with a key of 256 bits.
-    Aes256,
-}
-
-/// `crypto_hash`: what proves that a packet comes from somebody who has the key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Hash {
-    /// Packets can be forged by anybody.
-    #[default]
-    None,
-    /// HMAC with MD5.
-    Md5,
-    /// HMAC with SHA-1.
-    Sha1,
-    /// HMAC with SHA-256.
-    Sha256,
-    /// HMAC with SHA-384.
-    Sha384,
-    /// HMAC with SHA-512.
-    Sha512,
-}
 
 /// Both together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

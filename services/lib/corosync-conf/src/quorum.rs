@@ -1,6 +1,7 @@
 //! The `quorum` section: the options of votequorum.
 
 use quorate_types::NodeId;
+pub use quorate_types::corosync::TieBreaker;
 
 use crate::{
     Device, Reason, Tree, device,
@@ -9,18 +10,6 @@ use crate::{
 
 /// The only quorum provider there is.
 const PROVIDER: &str = "corosync_votequorum";
-
-/// `auto_tie_breaker_node`: which half of an even split stays quorate.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum TieBreaker {
-    /// The half with the lowest node id. The default.
-    #[default]
-    Lowest,
-    /// The half with the highest node id.
-    Highest,
-    /// The half with the first of these nodes; a later one counts when the earlier were not there.
-    List(Vec<NodeId>),
-}
 
 /// The `quorum` section. Times are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -2,9 +2,10 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    fmt,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
+
+pub use quorate_types::corosync::LinkMode;
 
 use crate::{
     Protection, Reason, Tree, protection,
@@ -42,7 +43,8 @@ pub fn multicast_group(cluster_name: &str, link: u8, ipv6: bool) -> IpAddr {
 }
 
 /// How packets travel between the nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, derive_more::Display)]
+#[display("{}", self.as_str())]
 pub enum Transport {
     /// kronosnet: up to eight links, with encryption. The default of corosync 3.
     #[default]
@@ -61,36 +63,6 @@ impl Transport {
             Self::Knet => "knet",
             Self::Udpu => "udpu",
             Self::Udp => "udp",
-        }
-    }
-}
-
-impl fmt::Display for Transport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-/// `link_mode`: which of several links a packet takes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum LinkMode {
-    /// The usable link with the highest priority.
-    #[default]
-    Passive,
-    /// All usable links.
-    Active,
-    /// One usable link after the other.
-    RoundRobin,
-}
-
-impl LinkMode {
-    /// The word in the configuration.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Passive => "passive",
-            Self::Active => "active",
-            Self::RoundRobin => "rr",
         }
     }
 }

@@ -3,7 +3,8 @@
 use crate::{ConfError, Reason, parse, print, read::Mistakes};
 
 /// A configuration as sections and keys. Keeps what it does not know; comments are not kept.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, derive_more::Display)]
+#[display("{}", self.print())]
 pub struct Tree {
     /// The outermost level: a section without a name, on line 0.
     pub root: Section,
@@ -87,12 +88,6 @@ impl std::str::FromStr for Tree {
 
     fn from_str(text: &str) -> Result<Self, ConfError> {
         Self::parse(text)
-    }
-}
-
-impl std::fmt::Display for Tree {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.print())
     }
 }
 

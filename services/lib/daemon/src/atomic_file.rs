@@ -112,11 +112,7 @@ fn parent(path: &Path) -> &Path {
 
 /// Returns whether the file existed.
 fn remove_if_exists(path: &Path) -> io::Result<bool> {
-    match fs::remove_file(path) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error),
-    }
+    Ok(crate::if_found(fs::remove_file(path))?.is_some())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! This machine's clocks.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::time::ClockId;
 
@@ -12,6 +12,16 @@ use nix::time::ClockId;
 #[must_use]
 pub fn since_boot() -> Duration {
     ClockId::CLOCK_BOOTTIME.now().expect("Linux has had this clock since 2.6.39").into()
+}
+
+/// Waits for a deadline, or forever if there is none.
+pub async fn until(deadline: Option<Instant>) {
+    match deadline {
+        // tokio's timers have a resolution of 1 ms, and would delay a deadline that is already due.
+        Some(deadline) if deadline <= Instant::now() => {}
+        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
+        None => std::future::pending().await,
+    }
 }
 
 /// Unix time; zero if the clock is set before 1970.

@@ -1,7 +1,7 @@
 //! `run/quorate/NAME.error`: why a daemon exited, or cannot serve all of its addresses. Commands show it, so that the cause
 //! need not be looked up in a log. The file is removed when the daemon binds its socket.
 
-use std::{fs, io, os::unix::net::UnixStream, path::Path};
+use std::{fs, os::unix::net::UnixStream, path::Path};
 
 use crate::paths::Root;
 
@@ -23,11 +23,8 @@ pub(crate) fn record_exit(root: &Root, daemon: &str, error: &str) {
 
 /// Removes the record of the daemon that serves `socket`.
 pub fn clear(socket: &Path) {
-    match fs::remove_file(socket.with_extension(EXTENSION)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, "cannot remove the record of the previous error");
-        }
-        _ => {}
+    if let Err(error) = crate::if_found(fs::remove_file(socket.with_extension(EXTENSION))) {
+        tracing::warn!(%error, "cannot remove the record of the previous error");
     }
 }
 

@@ -40,16 +40,11 @@ pub fn withdraw(root: &Root, key: &str) -> io::Result<()> {
 /// # Errors
 /// If a request cannot be read.
 pub fn requested(root: &Root) -> io::Result<Duration> {
-    let files = match fs::read_dir(directory(root)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Duration::ZERO),
-        files => files?,
-    };
+    let Some(files) = crate::if_found(fs::read_dir(directory(root)))? else { return Ok(Duration::ZERO) };
     let mut longest = Duration::ZERO;
     for file in files {
-        let end = match fs::read(file?.path()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            content => String::from_utf8_lossy(&content?).parse().unwrap_or_default(),
-        };
+        let Some(content) = crate::if_found(fs::read(file?.path()))? else { continue };
+        let end = String::from_utf8_lossy(&content).parse().unwrap_or_default();
         let remaining = Duration::from_millis(end).saturating_sub(since_boot());
         if remaining <= LENGTH {
             longest = longest.max(remaining);

@@ -56,6 +56,7 @@
 //! | `tick.rs` | [`tick()`]: one phase for periodic polls |
 //! | `timeout.rs` | the deadline of a call |
 //! | `telemetry.rs`, `export.rs` | logs, spans and their export |
+//! | `missing.rs` | [`if_found`]: a file that need not exist |
 //! | `metrics.rs` | [`Metrics`]: one registry per daemon |
 //! | `page.rs` | [`page::page`]: one page of a sorted list |
 //! | `status.rs` | builds and reads gRPC errors with details |
@@ -85,6 +86,7 @@ pub mod listen;
 pub mod liveness;
 pub mod local_stream;
 pub mod metrics;
+mod missing;
 pub mod multicast;
 pub mod network_interlock;
 pub mod node;
@@ -114,6 +116,7 @@ pub use atomic_file::AtomicWrite;
 pub use health::Health;
 pub use host_power::HostPower;
 pub use metrics::Metrics;
+pub use missing::if_found;
 pub use node::NodeConfig;
 pub use paths::Root;
 pub use server::{BoundServer, Server};

@@ -3,7 +3,11 @@
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use prometheus_client::{encoding::text, metrics::info::Info, registry::Registry};
+use prometheus_client::{
+    encoding::text,
+    metrics::info::Info,
+    registry::{Metric, Registry},
+};
 
 use crate::rpc::metrics::RpcMetrics;
 
@@ -47,6 +51,12 @@ impl Metrics {
         text::encode(&mut out, &registry).expect("writing to a string cannot fail");
         out
     }
+}
+
+/// Registers a metric, and returns the handle that updates it.
+pub fn add<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
+    registry.register(name, help, metric.clone());
+    metric
 }
 
 impl Default for Metrics {

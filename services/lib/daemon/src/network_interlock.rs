@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeSet,
     fs::{self, File, TryLockError},
-    io::{self, ErrorKind},
+    io::{self},
     path::PathBuf,
     time::Duration,
 };
@@ -78,10 +78,7 @@ pub fn announced(root: &Root, side: Side) -> io::Result<BTreeSet<String>> {
 
 fn announced_at(root: &Root, side: Side, now: Duration) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
-    let entries = match fs::read_dir(side.directory(root)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(names),
-        entries => entries?,
-    };
+    let Some(entries) = crate::if_found(fs::read_dir(side.directory(root)))? else { return Ok(names) };
     for entry in entries {
         let entry = entry?;
         let file_name = entry.file_name().to_string_lossy().into_owned();
@@ -89,10 +86,7 @@ fn announced_at(root: &Root, side: Side, now: Duration) -> io::Result<BTreeSet<S
         let Some(name) = fields.next().filter(|name| !name.is_empty()) else { continue };
         let since = fields.next().and_then(|nanos| nanos.parse().ok()).map(Duration::from_nanos);
         let is_expired = side == Side::Trial && since.is_some_and(|since| since + TRIAL_MAX <= now);
-        let file = match File::open(entry.path()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            file => file?,
-        };
+        let Some(file) = crate::if_found(File::open(entry.path()))? else { continue };
         match file.try_lock_shared() {
             Ok(()) => drop(fs::remove_file(entry.path())),
             Err(TryLockError::WouldBlock) => names.extend((!is_expired).then(|| name.to_owned())),

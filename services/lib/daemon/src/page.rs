@@ -8,6 +8,7 @@ use std::{
     sync::LazyLock,
 };
 
+use data_encoding::HEXLOWER;
 use quorate_types::Reason;
 use tonic::{Code, Status};
 
@@ -44,16 +45,11 @@ pub fn page<T>(
 /// The hash of the key and the masked key, in hex.
 fn encode(key: &str) -> String {
     let tag = SECRET.hash_one(key);
-    let bytes = tag.to_be_bytes().into_iter().chain(mask(tag, key.as_bytes()));
-    bytes
-        .flat_map(|byte| [byte >> 4, byte & 15])
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect()
+    HEXLOWER.encode(&[&tag.to_be_bytes(), &mask(tag, key.as_bytes())[..]].concat())
 }
 
 fn decode(token: &str) -> Option<String> {
-    let bytes = (0..token.len()).step_by(2).map(|at| u8::from_str_radix(token.get(at..at + 2)?, 16).ok());
-    let bytes: Vec<u8> = bytes.collect::<Option<_>>()?;
+    let bytes = HEXLOWER.decode(token.as_bytes()).ok()?;
     let (tag, masked) = bytes.split_first_chunk::<8>()?;
     let tag = u64::from_be_bytes(*tag);
     String::from_utf8(mask(tag, masked)).ok().filter(|key| SECRET.hash_one(key.as_str()) == tag)

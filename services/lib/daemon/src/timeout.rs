@@ -17,7 +17,8 @@ const MARGIN_MAX: Duration = Duration::from_millis(500);
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let value: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
+    let is_valid = digits.len() <= 8 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    let value: u64 = digits.parse().ok().filter(|_| is_valid)?;
     match unit {
         "H" => value.checked_mul(3600).map(Duration::from_secs),
         "M" => value.checked_mul(60).map(Duration::from_secs),
@@ -68,7 +69,7 @@ mod tests {
         assert_eq!(parse("5S"), Some(Duration::from_secs(5)));
         assert_eq!(parse("250m"), Some(Duration::from_millis(250)));
         assert_eq!(parse("1H"), Some(Duration::from_secs(3600)));
-        for bad in ["", "S", "5", "5x", "123456789S", "-1S", "ä"] {
+        for bad in ["", "S", "5", "5x", "123456789S", "-1S", "+1S", "ä"] {
             assert_eq!(parse(bad), None, "{bad}");
         }
     }

@@ -1,13 +1,13 @@
 //! IP networks in CIDR notation.
 
-use std::{fmt, net::IpAddr, str::FromStr};
+use std::{net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
 
 use crate::settings::excerpt;
 
 /// A network such as `10.1.2.0/24`. Host bits may be set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub struct Cidr(pub IpNet);
 
 /// An invalid network.
@@ -30,12 +30,6 @@ impl FromStr for Cidr {
         // ipnet reads `010.0.0.0` as decimal, whereas other programs read it as octal.
         let has_address = text.split_once('/').is_some_and(|(address, _)| address.parse::<IpAddr>().is_ok());
         text.parse().ok().filter(|_| has_address).map(Self).ok_or_else(|| CidrError(text.to_owned()))
-    }
-}
-
-impl fmt::Display for Cidr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

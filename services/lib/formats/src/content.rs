@@ -1,6 +1,6 @@
 //! The files on a storage that are no guest's disk: `local:iso/debian.iso`, `local:snippets/user.yaml`.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use crate::{guest::volume::is_storage_name, settings::excerpt, syntax::key_value};
 
@@ -11,7 +11,8 @@ const NAME_MAX: usize = 200;
 pub const DATA_SNIPPETS: &str = "*.yaml, *.yml or *.ign";
 
 /// A content type whose volumes are plain files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{}", self.name())]
 pub enum FileType {
     /// Backup archives.
     Backup,
@@ -26,7 +27,8 @@ pub enum FileType {
 }
 
 /// The ID of a file: `STORAGE:TYPE/NAME`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{storage}:{kind}/{name}")]
 pub struct FileId {
     storage: String,
     kind: FileType,
@@ -234,18 +236,6 @@ impl FromStr for FileId {
     fn from_str(text: &str) -> Result<Self, ContentError> {
         let id = split(text).and_then(|(storage, kind, name)| Self::of_file(storage, kind, name));
         id.ok_or_else(|| ContentError::Id(text.to_owned()))
-    }
-}
-
-impl fmt::Display for FileType {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-impl fmt::Display for FileId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}/{}", self.storage, self.kind, self.name)
     }
 }
 

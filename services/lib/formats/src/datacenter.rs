@@ -1,6 +1,6 @@
 //! `datacenter.cfg`: cluster-wide options. Source: datacenter.cfg(5).
 
-use std::{fmt, ops::Range, str::FromStr};
+use std::{ops::Range, str::FromStr};
 
 use quorate_types::Vmid;
 
@@ -18,7 +18,7 @@ use crate::{
 const MIGRATIONS_FAIL: &str = "; migrations fail until this is corrected";
 
 /// The file. Values are validated when they are read, so an error in one option does not affect the others.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, derive_more::Display)]
 pub struct DatacenterConfig(KeyValueFile);
 
 impl DatacenterConfig {
@@ -189,12 +189,6 @@ pub(crate) fn fault(line: &str) -> Option<String> {
         Some((key, "")) => format!("{}: the value is empty; remove the line", excerpt(key)),
         _ => cause.replacen("ignored: ", "", 1).trim_end_matches(", which").to_owned(),
     })
-}
-
-impl fmt::Display for DatacenterConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
 }
 
 /// The settings of continuous rebalancing.

@@ -37,7 +37,7 @@ pub struct FloatingAddress {
 }
 
 /// A host's address with its prefix length.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub struct Address(IpNet);
 
 /// An unusable setting.
@@ -94,12 +94,6 @@ impl Address {
     #[must_use]
     pub fn subnet(self) -> String {
         self.0.trunc().to_string()
-    }
-}
-
-impl std::fmt::Display for Address {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
     }
 }
 

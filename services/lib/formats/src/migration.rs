@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 pub const THICK_EXPORT_PREFIX: &str = "incoming-thick-";
 
 /// The phase of a migration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
 pub enum State {
     /// The guest is locked and the target prepares. An offline migration copies the disks.
@@ -28,14 +31,7 @@ impl State {
     /// The value in the file.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Preparing => "preparing",
-            Self::Mirroring => "mirroring",
-            Self::Precopy => "precopy",
-            Self::Switching => "switching",
-            Self::Committed => "committed",
-            Self::Aborting => "aborting",
-        }
+        self.into()
     }
 }
 

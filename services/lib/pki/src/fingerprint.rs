@@ -8,7 +8,8 @@ use sha2::{Digest, Sha256};
 /// SHA-256 of a certificate's DER bytes.
 ///
 /// Written as 32 hex pairs with colons (`AB:CD:...`), read in either case, as in Proxmox VE.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("{self}")]
 pub struct Fingerprint(pub [u8; 32]);
 
 /// A fingerprint that cannot be parsed.
@@ -39,12 +40,6 @@ impl Fingerprint {
 impl fmt::Display for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.map(|byte| HEXUPPER.encode(&[byte])).join(":"))
-    }
-}
-
-impl fmt::Debug for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 

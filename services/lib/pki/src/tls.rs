@@ -7,14 +7,16 @@
 use std::sync::Arc;
 
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, ServerConfig,
-    SignatureScheme,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, OtherError, RootCertStore,
+    ServerConfig, SignatureScheme,
     client::{
-        Resumption,
+        Resumption, WantsClientCert,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor,
     },
-    crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature},
+    crypto::{
+        CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
+    },
     server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier},
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
@@ -104,13 +106,7 @@ pub fn member_config(
     identity: Option<&Identity>,
     published: Option<String>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let provider = Arc::new(provider());
-    let verifier = Arc::new(Pinned { trusted, published, provider: provider.clone() });
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(TlsError::Identity)?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier);
+    let builder = verifying(Pinned { trusted, published }).map_err(TlsError::Identity)?;
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(identity) => builder
@@ -179,20 +175,13 @@ fn only_root(ca: &CertificateDer<'static>) -> Result<RootCertStore, TlsError> {
 struct Pinned {
     trusted: Fingerprint,
     published: Option<String>,
-    provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
+impl ServerCheck for Pinned {
+    fn check(&self, presented: &Presented<'_>) -> Result<(), rustls::Error> {
+        let Presented { end_entity, intermediates, now, algorithms } = *presented;
         if Fingerprint::of(end_entity) == self.trusted {
-            return Ok(ServerCertVerified::assertion());
+            return Ok(());
         }
         let Some(ca) = intermediates.iter().find(|sent| Fingerprint::of(sent) == self.trusted) else {
             let found = Fingerprint::of(intermediates.last().unwrap_or(end_entity));
@@ -202,18 +191,68 @@ impl ServerCertVerifier for Pinned {
         };
         let mut roots = RootCertStore::empty();
         roots.add(ca.clone().into_owned())?;
-        verify_server_cert_signed_by_trust_anchor(
-            &ParsedCertificate::try_from(end_entity)?,
-            &roots,
-            &[],
-            now,
-            self.provider.signature_verification_algorithms.all,
-        )?;
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms.all)?;
         if self.published.as_deref().is_some_and(|published| is_superseded(end_entity, published)) {
             return Err(rustls::Error::General(
                 "its key is not that of the node's published certificate".into(),
             ));
         }
+        Ok(())
+    }
+}
+
+/// The certificates that a server has sent, and what is needed to verify them.
+pub struct Presented<'a> {
+    /// The server's own certificate.
+    pub end_entity: &'a CertificateDer<'a>,
+    /// The others.
+    pub intermediates: &'a [CertificateDer<'a>],
+    /// The time of the handshake.
+    pub now: UnixTime,
+    /// The accepted algorithms of signatures.
+    pub algorithms: WebPkiSupportedAlgorithms,
+}
+
+/// Decides whether a client trusts a server. The server's name plays no part.
+pub trait ServerCheck: std::fmt::Debug + Send + Sync + 'static {
+    /// Examines the server's certificates.
+    ///
+    /// # Errors
+    /// If they are not trusted.
+    fn check(&self, presented: &Presented<'_>) -> Result<(), rustls::Error>;
+}
+
+/// Begins the configuration of a client that accepts only the servers that pass this check.
+///
+/// # Errors
+/// If the provider supports no safe version of TLS.
+pub fn verifying(
+    check: impl ServerCheck,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
+    let provider = Arc::new(provider());
+    let verifier = Arc::new(Verifier { check, algorithms: provider.signature_verification_algorithms });
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    Ok(builder.dangerous().with_custom_certificate_verifier(verifier))
+}
+
+/// Leaves the certificates to a [`ServerCheck`], and verifies that the server has their key.
+#[derive(Debug)]
+struct Verifier<C> {
+    check: C,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl<C: ServerCheck> ServerCertVerifier for Verifier<C> {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.check.check(&Presented { end_entity, intermediates, now, algorithms: self.algorithms })?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -223,7 +262,7 @@ impl ServerCertVerifier for Pinned {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, signed, &self.provider.signature_verification_algorithms)
+        verify_tls12_signature(message, cert, signed, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -232,11 +271,11 @@ impl ServerCertVerifier for Pinned {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, signed, &self.provider.signature_verification_algorithms)
+        verify_tls13_signature(message, cert, signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 

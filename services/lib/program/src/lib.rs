@@ -1,7 +1,7 @@
 //! Runs a program of the host to its end, and returns what it has printed.
 //!
 //! The program reports errors in English, has a deadline and a limit of output, and is killed when its future is dropped.
-//! Processes that are supervised or streamed, such as QEMU or a compressor, do not belong here.
+//! A process does not belong here if it is supervised, or if its caller talks to it while it runs, as with QEMU or a compressor.
 
 mod running;
 #[cfg(test)]
@@ -11,10 +11,10 @@ use std::{
     env,
     ffi::OsStr,
     io,
-    os::unix::process::CommandExt as _,
+    os::{fd::OwnedFd, unix::process::CommandExt as _},
     path::Path,
     process::{Command, ExitStatus, Stdio},
-    sync::mpsc,
+    sync::{Arc, mpsc},
     time::Duration,
 };
 
@@ -26,7 +26,7 @@ use crate::running::Running;
 pub const DEADLINE: Duration = Duration::from_secs(30);
 /// The deadline of a program whose duration grows with the size of its data.
 pub const NO_DEADLINE: Duration = Duration::MAX;
-/// The time between SIGTERM and SIGKILL for a program [in its own group](Program::in_own_group).
+/// The time between SIGTERM and SIGKILL for a program [in its own group](Program::in_own_group), unless it has another.
 pub const GRACE: Duration = Duration::from_secs(2);
 /// How often the limits of a running program are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
@@ -97,8 +97,10 @@ impl Output {
 #[must_use]
 pub struct Program {
     command: Command,
-    package: &'static str,
+    package: Option<&'static str>,
     input: Option<Vec<u8>>,
+    stdout: Option<Arc<OwnedFd>>,
+    stderr: Option<Arc<OwnedFd>>,
     limits: Limits,
     on_start: Vec<OnStart>,
 }
@@ -112,7 +114,9 @@ struct Limits {
     deadline: Duration,
     mib: u64,
     lines: Option<usize>,
-    is_group: bool,
+    /// It is set if the program has its own process group.
+    grace: Option<Duration>,
+    is_detached: bool,
 }
 
 impl Program {
@@ -123,9 +127,15 @@ impl Program {
 
     /// The same for a prepared command. Its standard streams are replaced.
     pub fn of(mut command: Command, package: &'static str) -> Self {
-        command.env("LC_ALL", "C").env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
-        let limits = Limits { deadline: DEADLINE, mib: 16, lines: None, is_group: false };
-        Self { command, package, input: None, limits, on_start: Vec::new() }
+        command.env("LC_ALL", "C");
+        Self { package: Some(package), ..Self::in_callers_locale(command) }
+    }
+
+    /// A command that keeps the caller's locale, such as an administrator's script. Its standard streams are replaced.
+    pub fn in_callers_locale(mut command: Command) -> Self {
+        command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
+        let limits = Limits { deadline: DEADLINE, mib: 16, lines: None, grace: None, is_detached: false };
+        Self { command, package: None, input: None, stdout: None, stderr: None, limits, on_start: Vec::new() }
     }
 
     /// Appends an argument.
@@ -155,6 +165,22 @@ impl Program {
         Self { input: Some(input.into()), ..self }
     }
 
+    /// Sends the standard output to a file or a pipe. It then has no limit, and is missing from the [`Output`].
+    pub fn stdout_to(self, target: impl Into<OwnedFd>) -> Self {
+        Self { stdout: Some(Arc::new(target.into())), ..self }
+    }
+
+    /// Does the same with the standard error.
+    pub fn stderr_to(self, target: impl Into<OwnedFd>) -> Self {
+        Self { stderr: Some(Arc::new(target.into())), ..self }
+    }
+
+    /// Does the same with both.
+    pub fn log_to(self, target: impl Into<OwnedFd>) -> Self {
+        let program = self.stderr_to(target);
+        Self { stdout: program.stderr.clone(), ..program }
+    }
+
     /// Replaces [`DEADLINE`]. A killed program is not awaited, because one that waits for a dead device does not exit.
     pub const fn deadline(mut self, deadline: Duration) -> Self {
         self.limits.deadline = deadline;
@@ -175,10 +201,21 @@ impl Program {
 
     /// Gives the program a process group, which signals for the daemon do not reach. The whole group is killed with the
     /// program. At the deadline it first gets SIGTERM and [`GRACE`] to clean up.
-    pub fn in_own_group(mut self) -> Self {
+    pub fn in_own_group(self) -> Self {
+        self.in_own_group_with(GRACE)
+    }
+
+    /// Like [`Self::in_own_group`], with another time to clean up.
+    pub fn in_own_group_with(mut self, grace: Duration) -> Self {
         self.command.process_group(0);
-        self.limits.is_group = true;
+        self.limits.grace = Some(grace);
         self
+    }
+
+    /// Lets the program run to its end in its own group, without a deadline, even if its future is dropped.
+    pub fn detached(mut self) -> Self {
+        self.limits.is_detached = true;
+        self.deadline(NO_DEADLINE).in_own_group()
     }
 
     /// Calls `started` with the process ID, and keeps its result until the process has exited, even after the deadline.
@@ -211,15 +248,16 @@ impl Program {
     /// # Errors
     /// If it cannot be started, or exceeds a limit.
     pub async fn output(self) -> Result<Output, Error> {
-        let (sender, mut exit) = oneshot::channel();
-        let mut running = Running::start(self, |status| drop(sender.send(status)))?;
-        loop {
-            let exit = timeout(CHECK_INTERVAL, &mut exit).await.ok();
-            let exit = exit.map(|sent| sent.unwrap_or_else(|lost| Err(io::Error::other(lost))));
-            if let Some(output) = running.check(exit)? {
-                return Ok(output);
-            }
-        }
+        self.start()?.output().await
+    }
+
+    /// Only starts the program. This blocks while the kernel reads it, which matters for a script on a shared storage.
+    ///
+    /// # Errors
+    /// If it cannot be started.
+    pub fn start(self) -> Result<Started, Error> {
+        let (sender, exit) = oneshot::channel();
+        Ok(Started { running: Running::start(self, |status| drop(sender.send(status)))?, exit })
     }
 
     /// Like [`Self::output`], for a thread that may block.
@@ -231,6 +269,44 @@ impl Program {
         let mut running = Running::start(self, move |status| drop(sender.send(status)))?;
         loop {
             if let Some(output) = running.check(exit.recv_timeout(CHECK_INTERVAL).ok())? {
+                return Ok(output);
+            }
+        }
+    }
+}
+
+/// A program that runs. Dropping this kills it.
+#[must_use]
+pub struct Started {
+    running: Running,
+    exit: oneshot::Receiver<io::Result<ExitStatus>>,
+}
+
+impl Started {
+    /// The process ID.
+    #[must_use]
+    pub const fn id(&self) -> i32 {
+        self.running.target.as_raw().abs()
+    }
+
+    /// Waits for a program that [has a log](Program::log_to).
+    ///
+    /// # Errors
+    /// Its exit status unless that is a success, or the limit that it has exceeded.
+    pub async fn finish(self) -> Result<(), String> {
+        let status = self.output().await?.status;
+        if status.success() { Ok(()) } else { Err(status.to_string()) }
+    }
+
+    /// Waits for the program, whatever its exit status.
+    ///
+    /// # Errors
+    /// If it exceeds a limit.
+    pub async fn output(mut self) -> Result<Output, Error> {
+        loop {
+            let exit = timeout(CHECK_INTERVAL, &mut self.exit).await.ok();
+            let exit = exit.map(|sent| sent.unwrap_or_else(|lost| Err(io::Error::other(lost))));
+            if let Some(output) = self.running.check(exit)? {
                 return Ok(output);
             }
         }

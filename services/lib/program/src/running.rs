@@ -6,7 +6,10 @@
 use std::{
     fs::File,
     io,
-    os::unix::fs::FileExt as _,
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::fs::FileExt as _,
+    },
     process::ExitStatus,
     sync::{
         Arc,
@@ -24,13 +27,13 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{Error, GRACE, Limits, Output, Program};
+use crate::{CHECK_INTERVAL, Error, Limits, Output, Program};
 
 /// Dropping it kills a program that has not exited in time.
 pub(crate) struct Running {
     name: String,
     /// The process, or the negated ID of its group.
-    target: Pid,
+    pub(crate) target: Pid,
     /// Set once the process has exited. Its ID may then belong to another process.
     has_exited: Arc<AtomicBool>,
     stdout: File,
@@ -46,17 +49,29 @@ impl Running {
         program: Program,
         on_exit: impl FnOnce(io::Result<ExitStatus>) + Send + 'static,
     ) -> Result<Self, Error> {
-        let Program { mut command, package, input, limits, on_start } = program;
+        let Program {
+            mut command,
+            package,
+            input,
+            stdout: stdout_target,
+            stderr: stderr_target,
+            limits,
+            on_start,
+        } = program;
         let name = command.get_program().to_string_lossy().into_owned();
         let start = || {
             let (stdout, stderr) = (memory_file(&[])?, memory_file(&[])?);
             if let Some(input) = input {
                 command.stdin(memory_file(&input)?);
             }
-            let mut child = command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?).spawn()?;
+            let stream = |target: Option<Arc<OwnedFd>>, capture: &File| {
+                target.as_deref().map_or(capture.as_fd(), AsFd::as_fd).try_clone_to_owned()
+            };
+            command.stdout(stream(stdout_target, &stdout)?).stderr(stream(stderr_target, &stderr)?);
+            let mut child = command.spawn()?;
             let kept: Vec<_> = on_start.into_iter().map(|started| started(child.id())).collect();
             let pid = child.id().cast_signed();
-            let target = Pid::from_raw(if limits.is_group { -pid } else { pid });
+            let target = Pid::from_raw(if limits.grace.is_some() { -pid } else { pid });
             let (name, began, exited) = (name.clone(), Instant::now(), Arc::new(AtomicBool::new(false)));
             let has_exited = exited.clone();
             let running =
@@ -64,23 +79,24 @@ impl Running {
             thread::Builder::new().name("program".to_owned()).spawn(move || {
                 let status = child.wait();
                 exited.store(true, Ordering::Relaxed);
+                await_group(target, began, limits);
                 drop(kept);
                 on_exit(status);
             })?;
             Ok(running)
         };
-        start().map_err(|error: io::Error| match error.kind() {
-            io::ErrorKind::NotFound => Error::Missing(name, package),
+        start().map_err(|error: io::Error| match package {
+            Some(package) if error.kind() == io::ErrorKind::NotFound => Error::Missing(name, package),
             _ => Error::Io(name, error),
         })
     }
 
     /// The output once it is complete. `exit` is what `on_exit` has got, if it has been called.
     pub(crate) fn check(&mut self, exit: Option<io::Result<ExitStatus>>) -> Result<Option<Output>, Error> {
-        let Limits { deadline, mib, lines, is_group } = self.limits;
+        let Limits { deadline, mib, lines, grace, .. } = self.limits;
         let late = self.began.elapsed().checked_sub(deadline);
         if let Some(late) = late.filter(|_| exit.is_none() || self.is_terminated) {
-            if exit.is_some() || !is_group || self.is_terminated && late >= GRACE {
+            if exit.is_some() || grace.is_none_or(|grace| self.is_terminated && late >= grace) {
                 return Err(Error::TimedOut(self.name.clone(), deadline));
             }
             if !std::mem::replace(&mut self.is_terminated, true) {
@@ -126,7 +142,18 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.signal(Signal::SIGKILL);
+        if !self.limits.is_detached {
+            self.signal(Signal::SIGKILL);
+        }
+    }
+}
+
+/// After the deadline, gives the children of a program that has exited the rest of the time to clean up.
+#[expect(clippy::disallowed_methods, reason = "only polling shows the end of a group; the wait is bounded")]
+fn await_group(group: Pid, began: Instant, limits: Limits) {
+    let is_in_grace = |late| limits.grace.is_some_and(|grace| late < grace);
+    while began.elapsed().checked_sub(limits.deadline).is_some_and(is_in_grace) && kill(group, None).is_ok() {
+        thread::sleep(CHECK_INTERVAL);
     }
 }
 

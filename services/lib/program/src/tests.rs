@@ -43,3 +43,25 @@ async fn a_dropped_run_kills_its_program_and_then_releases_what_it_holds() {
     assert!(timeout(CHECK_INTERVAL, run).await.is_err());
     assert!(timeout(DEADLINE, released).await.is_ok());
 }
+
+#[tokio::test]
+async fn a_log_gets_both_streams_and_a_target_only_its_own() {
+    let script = "echo out; echo error >&2; exit 3";
+    let (log, writer) = io::pipe().unwrap();
+    assert_eq!(shell(script).log_to(writer).start().unwrap().finish().await.unwrap_err(), "exit status: 3");
+    assert_eq!(io::read_to_string(log).unwrap(), "out\nerror\n");
+
+    let (stdout, writer) = io::pipe().unwrap();
+    assert_eq!(shell(script).stdout_to(writer).run().await.unwrap_err().to_string(), "sh failed: error");
+    assert_eq!(io::read_to_string(stdout).unwrap(), "out\n");
+}
+
+#[test]
+fn a_detached_program_outlives_its_run() {
+    let ((input, gate), (log, writer)) = (io::pipe().unwrap(), io::pipe().unwrap());
+    let mut program = shell("cat; echo done").log_to(writer).detached();
+    program.command().stdin(input);
+    drop(program.start().unwrap());
+    drop(gate);
+    assert_eq!(io::read_to_string(log).unwrap(), "done\n");
+}

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use quorate_daemon::{AtomicWrite, Root};
+use quorate_daemon::{AtomicWrite, Root, if_found};
 use quorate_state::Format;
 
 use crate::{Record, Upid};
@@ -48,14 +48,6 @@ impl Default for Limits {
 #[derive(Debug, Clone)]
 pub struct Store(PathBuf);
 
-/// Turns a missing file into `None`.
-fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
 impl Store {
     /// The store below a node's root. Directories are created by the first write.
     #[must_use]
@@ -68,7 +60,7 @@ impl Store {
     }
 
     fn files(&self, directory: &str) -> io::Result<Vec<String>> {
-        let entries = found(fs::read_dir(self.0.join(directory)))?.into_iter().flatten();
+        let entries = if_found(fs::read_dir(self.0.join(directory)))?.into_iter().flatten();
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
 
@@ -108,7 +100,7 @@ impl Store {
     pub fn read(&self, name: &str) -> io::Result<Option<Record>> {
         for directory in [ACTIVE, FINISHED] {
             let path = self.path(directory, name, "json");
-            if let Some(content) = found(fs::read(&path))? {
+            if let Some(content) = if_found(fs::read(&path))? {
                 let mut record: Record = FORMAT.parse(path.display(), &content).map_err(io::Error::other)?;
                 record.cancel_requested |= record.end_time.is_none() && self.is_cancelled(name);
                 return Ok(Some(record));
@@ -122,7 +114,7 @@ impl Store {
     /// # Errors
     /// The I/O error.
     pub fn log(&self, record: &Record) -> io::Result<Vec<String>> {
-        let content = found(fs::read(self.path(LOGS, &record.upid.name(), "log")))?.unwrap_or_default();
+        let content = if_found(fs::read(self.path(LOGS, &record.upid.name(), "log")))?.unwrap_or_default();
         let text = String::from_utf8_lossy(&content);
         // A line without its newline is still being written.
         let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
@@ -171,7 +163,7 @@ impl Store {
 
     /// Deletes the record of a call that was rejected.
     pub(crate) fn discard(&self, name: &str) -> io::Result<()> {
-        found(fs::remove_file(self.path(ACTIVE, name, "json"))).map(drop)
+        if_found(fs::remove_file(self.path(ACTIVE, name, "json"))).map(drop)
     }
 
     /// Deletes the finished tasks beyond the limits, and what a power failure left damaged. Running tasks are kept.

@@ -31,14 +31,9 @@ pub struct Upid {
 }
 
 /// A text that is not a UPID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("expected UPID:NODE:PID:PSTART:STARTTIME:TYPE:ID:USER:")]
 pub struct InvalidUpid;
-
-impl fmt::Display for InvalidUpid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("expected UPID:NODE:PID:PSTART:STARTTIME:TYPE:ID:USER:")
-    }
-}
 
 impl std::error::Error for InvalidUpid {}
 

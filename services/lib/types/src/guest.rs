@@ -1,9 +1,9 @@
 //! The identity of a guest: its VMID and its kind.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 /// The ID of a guest: 100 to 999999999, unique in the cluster across VMs and containers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub struct Vmid(u32);
 
 /// A number or text that is not a valid VMID.
@@ -49,18 +49,14 @@ impl FromStr for Vmid {
     }
 }
 
-impl fmt::Display for Vmid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
 /// The kind of a guest. Both kinds share one range of VMIDs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub enum GuestKind {
     /// A QEMU virtual machine.
+    #[display("virtual machine")]
     Vm,
     /// An LXC container.
+    #[display("container")]
     Container,
 }
 
@@ -81,15 +77,6 @@ impl GuestKind {
     #[must_use]
     pub fn of_index(name: &str) -> Self {
         if name == "lxc" { Self::Container } else { Self::Vm }
-    }
-}
-
-impl fmt::Display for GuestKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Vm => "virtual machine",
-            Self::Container => "container",
-        })
     }
 }
 

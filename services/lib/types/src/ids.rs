@@ -5,7 +5,7 @@ use std::fmt;
 /// Identifies a node of the cluster for its lifetime: corosync's `nodeid`, never 0.
 ///
 /// Ring order, the representative and every tie break compare node ids as numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub struct NodeId(u32);
 
 /// A node id of 0: reserved (it marks a leave message and the quorum device).
@@ -40,12 +40,6 @@ impl TryFrom<u32> for NodeId {
 impl From<NodeId> for u32 {
     fn from(id: NodeId) -> u32 {
         id.0
-    }
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

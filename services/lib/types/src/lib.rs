@@ -7,8 +7,10 @@
 //! - [`NodeName`], [`ClusterName`]: validated names (`names.rs`)
 //! - [`Vmid`], [`GuestKind`]: a guest's ID and kind (`guest.rs`)
 //! - [`Protocols`]: the protocol versions that a node supports (`protocol.rs`)
+//! - [`corosync`]: the values of corosync.conf that the protocol cores use
 //! - [`Reason`]: every reason code of the API and the commands (`reason/list.rs`)
 
+pub mod corosync;
 mod guest;
 mod ids;
 mod names;

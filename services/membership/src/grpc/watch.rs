@@ -1,5 +1,6 @@
 //! The stream of configurations.
 
+use membership_core::srp::ConfigurationChange::{Regular, Transitional};
 use quorate_proto::membership::v1::{WatchConfigurationsResponse, watch_configurations_response::Kind};
 use tokio::sync::{broadcast::error::RecvError, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -64,14 +65,14 @@ fn present(view: &RingView) -> WatchConfigurationsResponse {
 fn response(event: ConfigurationEvent) -> WatchConfigurationsResponse {
     let empty = WatchConfigurationsResponse::default();
     match event {
-        ConfigurationEvent::Transitional { ring, members, left } => WatchConfigurationsResponse {
+        ConfigurationEvent::Changed(Transitional { ring, members, left }) => WatchConfigurationsResponse {
             kind: Kind::Transitional.into(),
             ring: Some(ring.into()),
             members: ids(&members),
             left: ids(&left),
             ..empty
         },
-        ConfigurationEvent::Regular { ring, members, joined } => WatchConfigurationsResponse {
+        ConfigurationEvent::Changed(Regular { ring, members, joined }) => WatchConfigurationsResponse {
             kind: Kind::Regular.into(),
             ring: Some(ring.into()),
             members: ids(&members),

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use corosync_conf::{Cipher, Hash, LinkMode, Protection, Totem};
+use corosync_conf::{LinkMode, Protection, Totem};
 use membership_core::{
     knet::{self, CheckedConfig, CryptoConfig, Input, Key, LinkSettings, Links, Output},
     srp::Destination,
@@ -24,6 +24,7 @@ use nix::errno::Errno;
 use quinn_udp::{BATCH_SIZE, RecvMeta, UdpSocketState};
 use quorate_types::NodeId;
 use rand::{TryRng as _, rngs::SysRng};
+use strum::VariantArray as _;
 
 use super::{
     bind_failed,
@@ -81,23 +82,7 @@ impl KnetConfig {
     }
 
     fn crypto(&self) -> CryptoConfig {
-        CryptoConfig {
-            cipher: match self.protection.cipher {
-                Cipher::None => knet::Cipher::None,
-                Cipher::Aes128 => knet::Cipher::Aes128,
-                Cipher::Aes192 => knet::Cipher::Aes192,
-                Cipher::Aes256 => knet::Cipher::Aes256,
-            },
-            hash: match self.protection.hash {
-                Hash::None => knet::Hash::None,
-                Hash::Md5 => knet::Hash::Md5,
-                Hash::Sha1 => knet::Hash::Sha1,
-                Hash::Sha256 => knet::Hash::Sha256,
-                Hash::Sha384 => knet::Hash::Sha384,
-                Hash::Sha512 => knet::Hash::Sha512,
-            },
-            key: self.key.clone(),
-        }
+        CryptoConfig { cipher: self.protection.cipher, hash: self.protection.hash, key: self.key.clone() }
     }
 
     /// The settings of `link` for the active `token` timeout, which may differ from the `configured` one. `links` is the link
@@ -152,11 +137,7 @@ fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Resu
         if config.members.len() > SMALL_RING_MAX { settings.with_halved_ping_rate() } else { settings }
     };
     let links = knet::Config {
-        link_mode: match knet.link_mode {
-            LinkMode::Passive => knet::LinkMode::Passive,
-            LinkMode::Active => knet::LinkMode::Active,
-            LinkMode::RoundRobin => knet::LinkMode::RoundRobin,
-        },
+        link_mode: knet.link_mode,
         hosts: config.peers().collect(),
         local: config.local_addresses(),
         links: config.ports.keys().map(|&link| (link, settings(link))).collect(),
@@ -465,7 +446,7 @@ impl Knet {
 
     pub(super) fn dropped(&self) -> Vec<(&'static str, u64)> {
         let stats = self.links.stats();
-        knet::Drop::ALL.into_iter().map(|reason| (reason.name(), stats.dropped(reason))).collect()
+        knet::Drop::VARIANTS.iter().map(|&reason| (reason.name(), stats.dropped(reason))).collect()
     }
 }
 

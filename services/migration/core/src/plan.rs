@@ -1,6 +1,6 @@
 //! The parameters of one migration.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{str::FromStr, time::Duration};
 
 use quorate_types::NodeName;
 
@@ -10,7 +10,7 @@ use crate::state_machine::{held_node, job_id};
 const ID_MAX: usize = 64;
 
 /// The unique ID of a migration; never reused.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub struct MigrationId(String);
 
 /// A malformed migration ID.
@@ -33,12 +33,6 @@ impl FromStr for MigrationId {
         let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         let good = (1..=ID_MAX).contains(&text.len()) && text.bytes().all(allowed);
         good.then(|| Self(text.to_owned())).ok_or(MigrationIdError)
-    }
-}
-
-impl fmt::Display for MigrationId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

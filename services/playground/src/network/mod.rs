@@ -3,11 +3,9 @@
 mod loopback;
 pub(crate) mod netns;
 
-use std::{
-    io::Write as _,
-    os::unix::process::CommandExt as _,
-    process::{Command, Stdio},
-};
+use std::{io, process::Command};
+
+use quorate_program::Program;
 
 use crate::{
     Error, Groups, Mode,
@@ -61,24 +59,14 @@ fn is_root() -> bool {
 
 /// Runs a program to its end, with text on its standard input.
 fn run(program: &str, arguments: &[&str], input: &str, hint: &'static str) -> Result<(), Error> {
-    let missing = |source| Error::Program { program: program.to_owned(), hint, source };
-    // A process group of its own: a Ctrl-C in the terminal is for the playground, which ends in order.
-    let mut child = Command::new(program)
-        .args(arguments)
-        .process_group(0)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(missing)?;
-    let mut stdin = child.stdin.take().expect("standard input is a pipe");
-    // A program that ends without reading it says why on standard error.
-    let _ = stdin.write_all(input.as_bytes());
-    drop(stdin);
-    let output = child.wait_with_output().map_err(missing)?;
+    let missing =
+        |error| Error::Program { program: program.to_owned(), hint, source: io::Error::other(error) };
+    // A Ctrl-C in the terminal is for the playground, which ends in order.
+    let call = Program::in_callers_locale(Command::new(program)).args(arguments).input(input).detached();
+    let output = call.output_blocking().map_err(missing)?;
     if output.status.success() {
         return Ok(());
     }
     let command = format!("{program} {}", arguments.join(" "));
-    Err(Error::Command { command, output: String::from_utf8_lossy(&output.stderr).trim().to_owned() })
+    Err(Error::Command { command, output: output.stderr.trim().to_owned() })
 }

@@ -3,18 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_types::NodeId;
-
-/// Which half of an even split stays quorate.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TieBreaker {
-    /// The half with the lowest node id.
-    Lowest,
-    /// The half with the highest node id.
-    Highest,
-    /// The half with the first of these nodes; a later one counts only if those before it were not there.
-    List(Vec<NodeId>),
-}
+pub use quorate_types::corosync::TieBreaker;
 
 /// The options of votequorum, checked and complete.
 ///

@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+pub use quorate_types::corosync::DeviceVote;
 use quorate_types::{NodeId, RingId};
 use tracing::debug;
 
@@ -32,20 +33,6 @@ pub const DEVICE_VOTE_WAIT: Duration = Duration::from_millis(350);
 
 /// Name under which a device is registered. Source: corosync-qdevice(8), `votequorum_device_name`.
 const NAME: &str = "Qdevice";
-
-/// The QNetd server's vote.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum DeviceVote {
-    /// There is no connection.
-    #[default]
-    Unreachable,
-    /// The server has not yet voted on the current ring.
-    Undecided,
-    /// The server grants its votes to this partition.
-    Granted,
-    /// The server denies its votes to this partition.
-    Refused,
-}
 
 /// The local state of the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

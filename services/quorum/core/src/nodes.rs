@@ -3,19 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::NodeId;
+pub use quorate_types::corosync::NodeState;
 
 use crate::message::NodeFlags;
-
-/// Membership state of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NodeState {
-    /// A member of the ring; its votes count.
-    Member,
-    /// Not in the ring.
-    Dead,
-    /// In the ring, but leaves for good; its votes count no more.
-    Leaving,
-}
 
 /// The last known state of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

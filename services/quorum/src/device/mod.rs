@@ -143,7 +143,7 @@ impl Device {
         while let Some(output) = self.client.poll_output() {
             match output {
                 qdevice_core::Output::Vote { ring, vote } => {
-                    return Some(RingVote { ring, vote: vote_of(vote) });
+                    return Some(RingVote { ring, vote });
                 }
                 qdevice_core::Output::Connect { host, port } => {
                     self.connection = Some(Connection::open(host, port, self.root.clone()));
@@ -165,15 +165,6 @@ impl Device {
     }
 }
 
-const fn vote_of(vote: qdevice_core::Vote) -> DeviceVote {
-    match vote {
-        qdevice_core::Vote::Unreachable => DeviceVote::Unreachable,
-        qdevice_core::Vote::Undecided => DeviceVote::Undecided,
-        qdevice_core::Vote::Granted => DeviceVote::Granted,
-        qdevice_core::Vote::Refused => DeviceVote::Refused,
-    }
-}
-
 /// The client's configuration; `None` without a device of model net.
 fn config(cluster: &Cluster) -> Option<qdevice_core::Config> {
     let conf = &cluster.conf;
@@ -187,22 +178,9 @@ fn config(cluster: &Cluster) -> Option<qdevice_core::Config> {
         me: cluster.me,
         host: net.host.clone(),
         port: net.port,
-        encryption: match net.tls {
-            corosync_conf::DeviceTls::Off => qdevice_core::Encryption::Off,
-            corosync_conf::DeviceTls::On => qdevice_core::Encryption::On,
-            corosync_conf::DeviceTls::Required => qdevice_core::Encryption::Required,
-        },
-        algorithm: match net.algorithm {
-            corosync_conf::DeviceAlgorithm::Test => qdevice_core::Algorithm::Test,
-            corosync_conf::DeviceAlgorithm::Ffsplit => qdevice_core::Algorithm::Ffsplit,
-            corosync_conf::DeviceAlgorithm::TwoNodeLms => qdevice_core::Algorithm::TwoNodeLms,
-            corosync_conf::DeviceAlgorithm::Lms => qdevice_core::Algorithm::Lms,
-        },
-        tie_breaker: match net.tie_breaker {
-            corosync_conf::DeviceTieBreaker::Lowest => qdevice_core::TieBreaker::Lowest,
-            corosync_conf::DeviceTieBreaker::Highest => qdevice_core::TieBreaker::Highest,
-            corosync_conf::DeviceTieBreaker::Node(node) => qdevice_core::TieBreaker::Node(node),
-        },
+        encryption: net.tls,
+        algorithm: net.algorithm,
+        tie_breaker: net.tie_breaker,
         keep_active_partition: net.keep_active_partition,
         heartbeat: most,
         connect_timeout,

@@ -12,16 +12,12 @@ use std::{
 };
 
 use quorate_daemon::Root;
+use quorate_pki::tls::{Presented, ServerCheck, verifying};
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme,
-    client::{
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor,
-    },
-    crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature},
+    CertificateError, OtherError, RootCertStore, client::verify_server_cert_signed_by_trust_anchor,
     server::ParsedCertificate,
 };
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _};
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
@@ -69,19 +65,8 @@ pub(super) async fn connector(root: &Root) -> Result<TlsConnector, TlsError> {
     };
     let mut roots = RootCertStore::empty();
     roots.add(ca).map_err(TlsError::Use)?;
-    #[expect(
-        deprecated,
-        reason = "ring has no post-quantum key exchange, but it is the one provider of this project"
-    )]
-    let provider = Arc::new(ring::default_provider());
-    let verifier = Arc::new(QnetdVerifier { roots, provider: provider.clone() });
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(TlsError::Use)?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_client_auth_cert(vec![certificate], key)
-        .map_err(TlsError::Use)?;
+    let builder = verifying(QnetdVerifier { roots }).map_err(TlsError::Use)?;
+    let config = builder.with_client_auth_cert(vec![certificate], key).map_err(TlsError::Use)?;
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
@@ -89,7 +74,6 @@ pub(super) async fn connector(root: &Root) -> Result<TlsConnector, TlsError> {
 #[derive(Debug)]
 struct QnetdVerifier {
     roots: RootCertStore,
-    provider: Arc<CryptoProvider>,
 }
 
 fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
@@ -98,46 +82,17 @@ fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     Some(name.to_owned())
 }
 
-impl ServerCertVerifier for QnetdVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let algorithms = self.provider.signature_verification_algorithms.all;
+impl ServerCheck for QnetdVerifier {
+    fn check(&self, presented: &Presented<'_>) -> Result<(), rustls::Error> {
+        let Presented { end_entity, intermediates, now, algorithms } = *presented;
         let parsed = ParsedCertificate::try_from(end_entity)?;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
+        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms.all)?;
         match common_name(end_entity) {
-            Some(name) if name == SERVER => Ok(ServerCertVerified::assertion()),
+            Some(name) if name == SERVER => Ok(()),
             other => {
                 let other = OtherName(other.unwrap_or_default());
                 Err(CertificateError::Other(OtherError(Arc::new(other))).into())
             }
         }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, signed, &self.provider.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, signed, &self.provider.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
     }
 }

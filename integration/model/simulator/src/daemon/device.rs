@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Instant};
 
-use qdevice_core::{Algorithm, Client, Config, Encryption, Input, Output, TieBreaker, Vote};
+use qdevice_core::{Algorithm, Client, Config, Encryption, Input, Output, TieBreaker};
 use quorate_types::{NodeId, RingId};
 use quorum_core::DeviceVote;
 
@@ -58,7 +58,7 @@ impl DeviceClient {
     pub(super) fn next_vote(&mut self, effects: &mut VecDeque<Effect>) -> Option<(RingId, DeviceVote)> {
         loop {
             let (socket, segment) = match self.client.poll_output()? {
-                Output::Vote { ring, vote } => return Some((ring, counted(vote))),
+                Output::Vote { ring, vote } => return Some((ring, vote)),
                 Output::Connect { .. } => {
                     self.sockets += 1;
                     self.socket = Some(self.base + self.sockets);
@@ -70,14 +70,5 @@ impl DeviceClient {
             };
             effects.extend(socket.map(|socket| Effect::Device(socket, segment)));
         }
-    }
-}
-
-fn counted(vote: Vote) -> DeviceVote {
-    match vote {
-        Vote::Unreachable => DeviceVote::Unreachable,
-        Vote::Undecided => DeviceVote::Undecided,
-        Vote::Granted => DeviceVote::Granted,
-        Vote::Refused => DeviceVote::Refused,
     }
 }

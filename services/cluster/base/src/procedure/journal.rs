@@ -181,11 +181,8 @@ impl Journal {
 
     /// Reads all records. A damaged file is renamed to `ID.damaged`, and payloads without a running procedure are deleted.
     pub(super) fn load(&self) -> io::Result<Loaded> {
-        let paths: Vec<PathBuf> = match fs::read_dir(&self.directory) {
-            Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(error),
-        };
+        let entries = quorate_daemon::if_found(fs::read_dir(&self.directory))?.into_iter().flatten();
+        let paths: Vec<PathBuf> = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
         let with_extension = |extension: &'static str| {
             paths.iter().filter(move |path| path.extension().is_some_and(|found| found == extension))
         };

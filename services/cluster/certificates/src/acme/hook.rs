@@ -8,21 +8,15 @@ use std::{
     io,
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
-    process::{ExitStatus, Stdio},
+    process::Command,
     time::Duration,
 };
 
 use clusterd_base::{NodeAccess, error::Result};
-use nix::{
-    sys::signal::{Signal, killpg},
-    unistd::{Pid, geteuid},
-};
+use nix::unistd::geteuid;
 use quorate_daemon::Root;
 use quorate_formats::acme::is_id;
-use tokio::{
-    io::AsyncWriteExt as _,
-    process::{Child, Command},
-};
+use quorate_program::{Program, Started};
 
 use super::{failed, state_dir, unusable};
 
@@ -43,12 +37,11 @@ impl TxtRecord<'_> {
     pub(super) async fn apply(&self, node: &NodeAccess, action: &str) -> Result<()> {
         let (program, home) = (find(&node.root, self.api).map_err(unusable)?, state_dir(node));
         let log = home.join(format!("hook-{action}.log"));
-        let cause = match tokio::time::timeout(TIMEOUT, self.run(&program, action, &home, &log)).await {
-            Ok(Ok(status)) if status.success() => return Ok(()),
-            Ok(Ok(status)) => status.to_string(),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("killed after {} s", TIMEOUT.as_secs()),
+        let cause = match self.start(&program, action, &home, &log) {
+            Ok(hook) => hook.finish().await.err(),
+            Err(error) => Some(error.to_string()),
         };
+        let Some(cause) = cause else { return Ok(()) };
         let (api, name, log) = (self.api, &self.name, log.display());
         Err(failed(format!(
             "hook '{api}' could not {action} {name} ({cause}); see {log} on node '{}'",
@@ -56,30 +49,14 @@ impl TxtRecord<'_> {
         )))
     }
 
-    async fn run(&self, program: &Path, action: &str, home: &Path, log: &Path) -> io::Result<ExitStatus> {
+    fn start(&self, program: &Path, action: &str, home: &Path, log: &Path) -> io::Result<Started> {
         fs::create_dir_all(home)?;
         let log = File::options().write(true).create(true).truncate(true).mode(0o600).open(log)?;
         let mut command = Command::new(std::path::absolute(program)?);
-        command.args([action, &self.name, &self.value]).current_dir(home).process_group(0);
+        command.args([action, &self.name, &self.value]).current_dir(home);
         command.env_clear().env("PATH", PATH).env("HOME", std::path::absolute(home)?);
-        let mut group =
-            ProcessGroup(command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn()?);
-        if let Some(mut input) = group.0.stdin.take() {
-            // A hook need not read its input.
-            let _ = input.write_all(self.data).await;
-        }
-        group.0.wait().await
-    }
-}
-
-/// Kills an unfinished hook with its children when it is dropped.
-struct ProcessGroup(Child);
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        if let Some(pid) = self.0.id().and_then(|pid| i32::try_from(pid).ok()) {
-            let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
-        }
+        let hook = Program::in_callers_locale(command).in_own_group().deadline(TIMEOUT);
+        hook.input(self.data).log_to(log).start().map_err(io::Error::other)
     }
 }
 

@@ -11,7 +11,8 @@ use crate::{
 };
 
 /// The type of an interface.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Kind {
     /// A NIC.
     Eth,
@@ -33,15 +34,7 @@ impl Kind {
     /// Its name in the API.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Eth => "eth",
-            Self::Bridge => "bridge",
-            Self::Bond => "bond",
-            Self::Vlan => "vlan",
-            Self::Alias => "alias",
-            Self::Loopback => "loopback",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 
@@ -171,6 +164,11 @@ impl<'a> Definition<'a> {
             Kind::Bond
         } else if self.name.contains('.') || self.value("vlan-raw-device").is_some() {
             Kind::Vlan
+        } else if self.value("bond-master").is_none()
+            && self.options().any(|it| it.line.key.starts_with("bond-"))
+        {
+            // With ifupdown, the NICs can name their bond, which then lists none.
+            Kind::Bond
         } else {
             Kind::Eth
         }

@@ -6,7 +6,7 @@ use std::{
     fmt::Write as _,
     fs::{self, File},
     io::{self, Write as _},
-    process::{ExitStatus, Stdio},
+    process::{Command, ExitStatus},
 };
 
 use network_core::{Config, Kind, PATH};
@@ -14,6 +14,7 @@ use nix::{
     sys::signal::{Signal, killpg},
     unistd::Pid,
 };
+use quorate_program::Program;
 
 use super::{
     POLL_INTERVAL, Trial,
@@ -78,7 +79,7 @@ async fn run(
     // ifupdown2 writes there, but the iproute2 of Debian 13 no longer creates it. ifreload reports a failure.
     let _ = fs::create_dir_all(below(root, "etc/iproute2/rt_tables.d"));
     let (pid, log) = (trial.directory.join("ifreload.pid"), trial.write_bytes("ifreload.log", b"")?);
-    let mut command = tokio::process::Command::new("unshare");
+    let mut command = Command::new("unshare");
     command.args(["--mount", "--propagation", "slave", "sh", "-ec", SCRIPT, "sh"]);
     let sourced = to
         .sourced()
@@ -90,15 +91,14 @@ async fn run(
         command.arg(trial.write_bytes(&format!("copy-{number}"), text.as_bytes())?).arg(below(root, path));
     }
     command.arg(managers::program(root, "ifreload").ok_or(io::ErrorKind::NotFound)?);
-    // The output goes to a file, because a DHCP client would keep a pipe open.
-    let output = File::options().append(true).open(&log)?;
-    command.env("PYTHONUTF8", "1").stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-    let mut child = command.process_group(0).spawn()?;
-    let recorded = fs::write(&pid, child.id().unwrap_or_default().to_string());
+    command.env("PYTHONUTF8", "1");
+    let ifreload = Program::in_callers_locale(command).log_to(File::options().append(true).open(&log)?);
+    let started = ifreload.detached().start().map_err(io::Error::other)?;
+    let recorded = fs::write(&pid, started.id().to_string());
     if recorded.is_err() {
-        child.start_kill()?;
+        killpg(Pid::from_raw(started.id()), Signal::SIGKILL)?;
     }
-    let status = child.wait().await?;
+    let status = started.output().await.map_err(io::Error::other)?.status;
     recorded.and(fs::remove_file(pid))?;
     Ok((status, String::from_utf8_lossy(&fs::read(log)?).into_owned()))
 }

@@ -8,10 +8,10 @@ use std::{
     io::{self, Read as _},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
-    process::Stdio,
+    process::Command,
 };
 
-use tokio::process::Command;
+use quorate_program::Program;
 
 use super::{
     Failure, Host,
@@ -67,11 +67,9 @@ async fn run(program: &Path, mail: &Addressing, text: &str, host: &Host) -> io::
     }
     let plain = |address: &lettre::Address| address.to_string().trim_end_matches(LOCAL).to_owned();
     command.args(["-i", "-f", &plain(&mail.from), "--"]).args(mail.to.iter().map(plain));
-    command
-        .stdin(File::open(input)?)
-        .stdout(Stdio::null())
-        .stderr(File::options().append(true).create(true).open(&errors)?);
-    let status = command.env_remove("NOTIFY_SOCKET").kill_on_drop(true).status().await?;
+    let log = File::options().append(true).create(true).open(&errors)?;
+    let sendmail = Program::in_callers_locale(command).input(text).stderr_to(log);
+    let status = sendmail.output().await.map_err(io::Error::other)?.status;
     if status.success() {
         return Ok(());
     }

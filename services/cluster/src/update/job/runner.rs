@@ -3,17 +3,13 @@
 use std::{
     fs::{self, File},
     io,
-    os::unix::process::CommandExt as _,
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus},
     thread,
     time::{Duration, Instant},
 };
 
-use nix::{
-    sys::signal::{Signal, killpg},
-    unistd::Pid,
-};
 use quorate_daemon::NodeConfig;
+use quorate_program::{Error, Program};
 
 use super::{Jobs, Kind, POLL, invalid_config};
 
@@ -56,18 +52,16 @@ impl Jobs {
         let text =
             text.ok_or_else(|| format!("is missing: its node.toml has no '{}_command'", kind.word()))?;
         let mut command = Command::new("/bin/sh");
-        command.arg("-c").arg(text).current_dir(self.root.as_path()).process_group(0);
+        command.arg("-c").arg(text).current_dir(self.root.as_path());
         command.env("QUORATE_ROOT", self.root.as_path()).env("QUORATE_NODE", config.name.as_str());
-        let child = log
-            .try_clone()
-            .and_then(|errors| command.stdin(Stdio::null()).stdout(log).stderr(errors).spawn());
-        let mut child = child.map_err(|error| not_started(error.to_string()))?;
-        let timeout = config.update.timeout;
-        let status = poll(timeout, || child.try_wait()).map_err(|error| format!("was lost: {error}"))?;
-        status.ok_or_else(|| {
-            terminate(&mut child);
-            format!("was killed after {} s, the node's 'update_timeout'", timeout.as_secs())
-        })
+        let program = Program::in_callers_locale(command).in_own_group_with(KILL_DELAY).log_to(log);
+        match program.deadline(config.update.timeout).output_blocking() {
+            Ok(output) => Ok(output.status),
+            Err(Error::TimedOut(_, timeout)) => {
+                Err(format!("was killed after {} s, the node's 'update_timeout'", timeout.as_secs()))
+            }
+            Err(error) => Err(not_started(error.to_string())),
+        }
     }
 
     /// Deletes the files of old jobs.
@@ -93,15 +87,5 @@ fn poll<T>(limit: Duration, mut attempt: impl FnMut() -> io::Result<Option<T>>) 
             return Ok(value);
         }
         thread::sleep(POLL);
-    }
-}
-
-/// Terminates the process group that `child` leads.
-fn terminate(child: &mut Child) {
-    let Ok(group) = i32::try_from(child.id()).map(Pid::from_raw) else { return };
-    let _ = killpg(group, Signal::SIGTERM);
-    let is_gone = poll(KILL_DELAY, || Ok(child.try_wait()?.filter(|_| killpg(group, None).is_err())));
-    if !matches!(is_gone, Ok(Some(_))) {
-        let _ = killpg(group, Signal::SIGKILL);
     }
 }

@@ -8,7 +8,8 @@ use crate::sha256::sha256;
 const REASON_MAX: usize = 1024;
 
 /// Identifies a corosync.conf. Files with the same version may differ.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{version} {digest:016x}")]
 pub struct ConfId {
     /// `config_version`.
     pub version: u64,
@@ -23,12 +24,6 @@ impl ConfId {
         let hash = sha256(text);
         let digest = hash.iter().take(8).fold(0, |sum, byte| sum << 8 | u64::from(*byte));
         Self { version, digest }
-    }
-}
-
-impl fmt::Display for ConfId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {:016x}", self.version, self.digest)
     }
 }
 

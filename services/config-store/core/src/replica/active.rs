@@ -108,13 +108,10 @@ impl Replica {
         };
         match &result {
             Ok(_) if repeated => self.stats.operations_repeated += 1,
-            Ok(_) => self.stats.operations_performed += 1,
-            Err(_) => {
-                self.stats.operations_rejected += 1;
-                if [0, self.settings.node.get()].contains(&envelope.origin) {
-                    self.break_old_lock(now, &envelope);
-                }
+            Err(_) if [0, self.settings.node.get()].contains(&envelope.origin) => {
+                self.break_old_lock(now, &envelope);
             }
+            _ => {}
         }
         self.outputs.push_back(Output::Performed { envelope, result: result.clone(), repeated });
         result

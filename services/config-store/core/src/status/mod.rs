@@ -104,8 +104,6 @@ pub enum StatusOutput {
 pub struct StatusStats {
     /// Messages that could not be decoded.
     pub messages_malformed: u64,
-    /// Messages of a later version.
-    pub messages_unknown: u64,
 }
 
 /// One node's part of the status store.
@@ -240,11 +238,6 @@ impl StatusStore {
         versions.filter(|(key, _)| ![NODE_IP, CONF_STATE_KEY].contains(key))
     }
 
-    /// The other nodes that have published status, sorted by ID.
-    pub fn peers(&self) -> impl Iterator<Item = NodeId> {
-        self.peers.keys().copied()
-    }
-
     /// The address that a node published.
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<&str> {
@@ -308,7 +301,8 @@ impl StatusStore {
     fn message(&mut self, now: Instant, from: NodeId, payload: Bytes) {
         let SignedStatus { incarnation, serial, message } = match SignedStatus::decode(payload) {
             Ok(Some(signed)) => signed,
-            Ok(None) => return self.stats.messages_unknown += 1,
+            // The message is of a later version.
+            Ok(None) => return,
             Err(error) => {
                 self.stats.messages_malformed += 1;
                 tracing::warn!(%from, %error, "cannot decode a status message");

@@ -10,7 +10,8 @@ use crate::file::{content, decode, is_header};
 const BOM: &[u8] = "\u{feff}".as_bytes();
 
 /// The kind of a section.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "UPPERCASE")]
 pub enum SectionKind {
     /// `[OPTIONS]`.
     Options,
@@ -29,14 +30,8 @@ impl SectionKind {
     pub const ALL: [Self; 5] = [Self::Options, Self::Rules, Self::Aliases, Self::IpSet, Self::Group];
 
     /// The first word of the header.
-    pub(super) const fn keyword(self) -> &'static str {
-        match self {
-            Self::Options => "OPTIONS",
-            Self::Rules => "RULES",
-            Self::Aliases => "ALIASES",
-            Self::IpSet => "IPSET",
-            Self::Group => "GROUP",
-        }
+    pub(super) fn keyword(self) -> &'static str {
+        self.into()
     }
 
     pub(super) const fn is_named(self) -> bool {
@@ -121,7 +116,7 @@ impl Document {
     /// Splits a file into the same lines as the parser.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Self {
-        if let [0xff, 0xfe, ..] | [0xfe, 0xff, ..] = bytes {
+        if encoding_rs::Encoding::for_bom(bytes).is_some_and(|(encoding, _)| encoding != encoding_rs::UTF_8) {
             return Self::new(decode(bytes).as_bytes());
         }
         let text = bytes.strip_prefix(BOM).unwrap_or(bytes);

@@ -1,6 +1,6 @@
 //! Names of archives: `vzdump-qemu-100-2026_12_17-18_00_00.vma.zst` and `vzdump-lxc-101-2026_12_17-18_00_00.tar.zst`.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use quorate_types::{GuestKind, Vmid};
 
@@ -35,7 +35,8 @@ pub enum Compression {
 }
 
 /// An archive's name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
+#[display("{}{}{}", self.stem(), words(self.kind).1, self.compression.ending())]
 pub struct Name {
     /// The type of the guest.
     pub kind: GuestKind,
@@ -105,12 +106,6 @@ impl Name {
         let Timestamp { year, month, day, hour, minute, second } = self.begun;
         let (vmid, (kind, _)) = (self.vmid, words(self.kind));
         format!("vzdump-{kind}-{vmid}-{year:04}_{month:02}_{day:02}-{hour:02}_{minute:02}_{second:02}")
-    }
-}
-
-impl fmt::Display for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}{}", self.stem(), words(self.kind).1, self.compression.ending())
     }
 }
 

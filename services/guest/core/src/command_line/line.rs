@@ -1,6 +1,6 @@
 //! QEMU's arguments. Each remembers the key that it comes from, so that an error of QEMU can name that key.
 
-use std::fmt::{self, Display, Write as _};
+use std::fmt::{Display, Write as _};
 
 /// Errors in which QEMU does not quote the argument, and the key that causes them.
 const SYMPTOMS: [(&str, &str); 14] = [
@@ -68,7 +68,7 @@ impl Line {
 }
 
 /// A list of options in QEMU's syntax. Commas in values are doubled, so that a user's text stays one value.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
 pub(super) struct Options(String);
 
 impl Options {
@@ -97,11 +97,5 @@ impl Options {
     /// Like [`Self::raw`], if `condition` holds.
     pub(super) fn when(self, condition: bool, options: &str) -> Self {
         if condition { self.raw(options) } else { self }
-    }
-}
-
-impl Display for Options {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }

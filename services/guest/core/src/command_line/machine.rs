@@ -1,7 +1,5 @@
 //! The machine type and its version, the clock and the SMBIOS data.
 
-use std::fmt;
-
 use data_encoding::{BASE64, BASE64_NOPAD};
 use quorate_formats::{
     guest::{VmConfig, keys::KeyError, values::MachineType},
@@ -14,7 +12,8 @@ use super::{LaunchContext, Line, Options, Vm, devices, is_on, options_of};
 const REVISIONS: [((u32, u32), u32); 3] = [((4, 1), 2), ((9, 2), 1), ((10, 0), 1)];
 
 /// A machine type with its version resolved.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, derive_more::Display)]
+#[display("{}+pve{revision}", self.qemu_name())]
 pub(super) struct Machine {
     pub(super) is_q35: bool,
     version: (u32, u32),
@@ -51,12 +50,6 @@ impl Machine {
 
     fn qemu_name(self) -> String {
         format!("pc-{}-{}.{}", if self.is_q35 { "q35" } else { "i440fx" }, self.version.0, self.version.1)
-    }
-}
-
-impl fmt::Display for Machine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}+pve{}", self.qemu_name(), self.revision)
     }
 }
 

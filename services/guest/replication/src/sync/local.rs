@@ -82,10 +82,7 @@ pub(super) async fn forget(registry: &Registry, vmid: Vmid) -> Result<()> {
     remove(registry, vmid, STAMP).await?;
     let (directory, parent) = (directory(registry, vmid), registry.root.replication_dir(vmid));
     blocking(move || {
-        match fs::remove_dir_all(&directory) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            removed => removed.map_err(Error::file(&directory))?,
-        }
+        quorate_daemon::if_found(fs::remove_dir_all(&directory)).map_err(Error::file(&directory))?;
         // This fails, as intended, while a scheduled job has files there.
         let _ = fs::remove_dir(parent);
         Ok(())

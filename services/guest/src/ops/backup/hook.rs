@@ -8,18 +8,18 @@ use std::{
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     pin::pin,
-    process::{ExitStatus, Stdio},
+    process::Command,
     sync::Arc,
     time::Duration,
 };
 
 use guestd_registry::task::ProgressSink;
 use quorate_daemon::telemetry::chain;
-use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use quorate_program::{Program, Started};
+use rustix::process::geteuid;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
     net::unix::pipe,
-    process::{Child, Command},
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
@@ -95,40 +95,29 @@ impl Hook {
         let mut command = Command::new(script);
         command.arg(phase).args(&self.arguments).envs(self.environment.clone());
         // Commands in the script then address this node.
-        command.env("QUORATE_ROOT", self.guests.root.as_path()).env_remove("NOTIFY_SOCKET");
+        command.env("QUORATE_ROOT", self.guests.root.as_path()).current_dir("/");
         if std::env::var_os("HOME").is_none() {
             command.env("HOME", "/root");
         }
         let (place, path) = (self.guests.storages.place_of(script).await, script.clone());
-        let spawned = place.io(move || Ok(spawn(&path, command))).await?;
-        let (mut child, output) = spawned.map_err(|error| failed(error.to_string()))?;
+        let program = Program::in_callers_locale(command).in_own_group().deadline(limit);
+        let started = place.io(move || Ok(start(&path, program))).await?;
+        let (started, output) = started.map_err(|error| failed(error.to_string()))?;
         let mut output = BufReader::new(output);
-        let ended = cancelled.run_until_cancelled(timeout(limit, self.wait(&mut child, &mut output))).await;
+        let ended = cancelled.run_until_cancelled(self.wait(started, &mut output)).await;
         tokio::spawn(async move { tokio::io::copy_buf(&mut output, &mut tokio::io::sink()).await });
-        // It has no ID once it has exited.
-        if let Some(group) = child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
-            let _ = kill_process_group(group, Signal::KILL);
-        }
-        Err(failed(match ended {
-            Some(Ok(Ok(status))) if status.success() => return Ok(()),
-            Some(Ok(Ok(status))) => status.to_string(),
-            Some(Ok(Err(error))) => error.to_string(),
-            Some(Err(_)) => format!("killed after {} minutes", limit.as_secs() / 60),
-            None => "cancelled".to_owned(),
-        }))
+        ended.unwrap_or_else(|| Err("cancelled".to_owned())).map_err(failed)
     }
 
-    async fn wait(
-        &self,
-        child: &mut Child,
-        output: &mut BufReader<pipe::Receiver>,
-    ) -> io::Result<ExitStatus> {
-        let mut logging = pin!(self.log(output));
+    async fn wait(&self, script: Started, output: &mut BufReader<pipe::Receiver>) -> Result<(), String> {
+        let (mut logging, mut finished) = (pin!(self.log(output)), pin!(script.finish()));
         tokio::select! {
-            () = &mut logging => {}
-            _ = child.wait() => drop(timeout(LINGER, logging).await),
+            () = &mut logging => finished.await,
+            result = &mut finished => {
+                let _ = timeout(LINGER, logging).await;
+                result
+            }
         }
-        child.wait().await
     }
 
     async fn log(&self, output: &mut BufReader<pipe::Receiver>) {
@@ -151,7 +140,7 @@ impl Hook {
 }
 
 /// Starts a script that only root can change. Blocks while the kernel reads it.
-fn spawn(script: &Path, mut command: Command) -> io::Result<(Child, pipe::Receiver)> {
+fn start(script: &Path, program: Program) -> io::Result<(Started, pipe::Receiver)> {
     let metadata = fs::metadata(script)?;
     hookscript::check_not_writable(script).map_err(io::Error::other)?;
     let is_private = metadata.mode() & if metadata.gid() == 0 { 0o002 } else { 0o022 } == 0;
@@ -161,7 +150,6 @@ fn spawn(script: &Path, mut command: Command) -> io::Result<(Child, pipe::Receiv
         ));
     }
     let (reader, writer) = io::pipe()?;
-    command.current_dir("/").process_group(0).kill_on_drop(true);
-    command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer);
-    Ok((command.spawn()?, pipe::Receiver::from_owned_fd(reader.into())?))
+    let started = program.log_to(writer).start().map_err(io::Error::other)?;
+    Ok((started, pipe::Receiver::from_owned_fd(reader.into())?))
 }

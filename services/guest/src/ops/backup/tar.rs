@@ -11,6 +11,7 @@ use std::{
 use guest_core::container::copy::{CONFIG, DIRECTORY, FIREWALL};
 use guestd_container::stage::Stage;
 use quorate_formats::guest::container::UNUSED_DIRECTORY;
+use quorate_program::{NO_DEADLINE, Program};
 
 use super::vma_writer::Throttle;
 use crate::error::CopyError;
@@ -229,8 +230,9 @@ pub(crate) fn check_unused_readable(stage: &Stage) -> Result<(), CopyError> {
     add_unused(stage, &stage.directory)?;
     let skipped = ["find", UNUSED_DIRECTORY, "-name", "lost+found", "-prune", "-o", "-type", "l", "-o"];
     let mut find = as_its_root(stage, &skipped).map_err(CopyError::Archive)?;
-    find.args(["!", "-readable", "-print", "-quit"]).current_dir(&stage.directory).stdout(Stdio::piped());
-    let found = find.output().map_err(CopyError::Archive)?;
+    find.args(["!", "-readable", "-print", "-quit"]).current_dir(&stage.directory);
+    let found = Program::of(find, "findutils").deadline(NO_DEADLINE).output_blocking();
+    let found = found.map_err(|error| CopyError::Archive(io::Error::other(error)))?;
     match found.status.success() && found.stdout.is_empty() {
         true => Ok(()),
         false => Err(CopyError::Archive(io::Error::other(

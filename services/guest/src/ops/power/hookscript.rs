@@ -5,7 +5,7 @@ use std::{
     io,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
-    process::Stdio,
+    process::Command,
     time::Duration,
 };
 
@@ -15,11 +15,11 @@ use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     content::{DATA_SNIPPETS, is_data_snippet},
-    guest::{VmConfig, container::ROOTFS, keys::KeyError},
+    guest::{VmConfig, container::ROOTFS, keys::KeyError, start_timeout},
 };
+use quorate_program::Program;
 use quorate_types::Vmid;
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::{process::Command, sync::OwnedMutexGuard};
+use tokio::sync::OwnedMutexGuard;
 
 use crate::{
     error::{Error, RegistryError, VmError},
@@ -28,11 +28,10 @@ use crate::{
 
 /// The key.
 pub(crate) const KEY: &str = "hookscript";
-/// A script that runs longer is killed, with its children.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// When the script is called.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case", const_into_str)]
 pub(crate) enum Phase {
     /// Before anything of the guest is set up. A failure aborts the start.
     PreStart,
@@ -45,12 +44,11 @@ pub(crate) enum Phase {
 }
 
 impl Phase {
-    const fn name(self) -> &'static str {
+    /// A script that runs longer is killed, with its children.
+    const fn limit(self) -> Duration {
         match self {
-            Self::PreStart => "pre-start",
-            Self::PostStart => "post-start",
-            Self::PreStop => "pre-stop",
-            Self::PostStop => "post-stop",
+            Self::PreStart => start_timeout::PRE_START_HOOK,
+            Self::PostStart | Self::PreStop | Self::PostStop => start_timeout::HOOK,
         }
     }
 }
@@ -84,7 +82,7 @@ async fn run_hook_in_turn(
 ) -> Result<(), Error> {
     let Some(script) = config.get(KEY) else { return Ok(()) };
     let Err(reason) = run_script(guests, vmid, script, phase).await else { return Ok(()) };
-    let reason = format!("{} failed: {reason}", phase.name());
+    let reason = format!("{} failed: {reason}", phase.into_str());
     if phase == Phase::PreStart {
         return Err(match config.get(ROOTFS) {
             Some(_) => guestd_container::Error::container(vmid, KEY)(reason).into(),
@@ -158,28 +156,16 @@ pub(crate) fn check_not_writable(script: &Path) -> Result<(), String> {
 
 async fn run_script(guests: &Guests, vmid: Vmid, script: &str, phase: Phase) -> Result<(), String> {
     let (storage, path) = script_path(guests, script).await.map_err(|error| error.reason)?;
-    // A file, since a daemon that the script starts would keep a pipe open. A start empties the guest's own directory.
-    let log = guests.run_dir().join(format!("{vmid}-{}.log", phase.name()));
+    // The log is not in the guest's own directory, because a start empties that.
+    let log = guests.run_dir().join(format!("{vmid}-{}.log", phase.into_str()));
     let cannot_run = |error: io::Error| format!("cannot run {}: {error}", path.display());
     let output =
         fs::create_dir_all(guests.run_dir()).and_then(|()| File::create(&log)).map_err(cannot_run)?;
     let mut command = Command::new(&path);
-    command.arg(vmid.to_string()).arg(phase.name()).current_dir("/").process_group(0).kill_on_drop(true);
-    command.stdin(Stdio::null()).stdout(output.try_clone().map_err(cannot_run)?).stderr(output);
-    // Spawning waits until the kernel has read the script.
-    let spawned = storage.io(move || Ok(command.spawn())).await.map_err(|error| chain(&error))?;
-    let mut child = spawned.map_err(cannot_run)?;
-    let outcome = match tokio::time::timeout(TIMEOUT, child.wait()).await {
-        Ok(Ok(status)) if status.success() => return Ok(()),
-        Ok(Ok(status)) => status.to_string(),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => {
-            if let Some(group) = child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
-                let _ = kill_process_group(group, Signal::KILL);
-            }
-            format!("killed after {} s", TIMEOUT.as_secs())
-        }
-    };
+    command.args([&vmid.to_string(), phase.into_str()]).current_dir("/");
+    let program = Program::in_callers_locale(command).in_own_group().deadline(phase.limit()).log_to(output);
+    let started = storage.io(move || Ok(program.start())).await.map_err(|error| chain(&error))??;
+    let Err(outcome) = started.finish().await else { return Ok(()) };
     let output = guestd_qemu::vm::tail(&log);
     let last: String = output.lines().last().unwrap_or("no output").chars().take(300).collect();
     Err(format!("{outcome}: {last} ({})", log.display()))

@@ -1,6 +1,6 @@
 //! The files on a storage that go into guests: container templates and snippets.
 
-use std::{fs, io, path::PathBuf};
+use std::{fs, path::PathBuf};
 
 use guest_core::container::Template;
 use quorate_daemon::telemetry::chain;
@@ -15,10 +15,9 @@ impl Storages {
         let storage = self.storage(name).await?;
         let (directory, name) = (storage.directory()?.join(Template::DIRECTORY), name.to_owned());
         let list = move || {
-            let entries = match fs::read_dir(&directory) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-                entries => entries.map_err(Error::file(&directory))?,
-            };
+            let entries =
+                quorate_daemon::if_found(fs::read_dir(&directory)).map_err(Error::file(&directory))?;
+            let Some(entries) = entries else { return Ok(Vec::new()) };
             let describe = |entry: fs::DirEntry| {
                 let volume_id = format!("{name}:vztmpl/{}", entry.file_name().to_str()?);
                 volume_id.parse::<Template>().ok()?;

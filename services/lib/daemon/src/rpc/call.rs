@@ -61,7 +61,7 @@ impl Call {
             span.set_attribute(names::SYSTEM, "grpc");
             span.set_attribute(names::METHOD, method);
         }
-        let timeout = headers.get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?));
+        let timeout = crate::timeout::of_headers(headers);
         Self { span, side, method, started: Instant::now(), timeout, metrics, finished: false }
     }
 
@@ -132,48 +132,4 @@ impl Drop for Call {
 /// transit, so its reset can arrive ahead of this side's timer. The lower bound is the granularity of tokio's timers.
 fn slack(timeout: Duration) -> Duration {
     (timeout / 4).clamp(Duration::from_millis(2), Duration::from_millis(250))
-}
-
-/// Parses a `grpc-timeout`: at most eight digits and a unit.
-///
-/// Source: gRPC over HTTP/2, "Timeout".
-fn parse_timeout(text: &str) -> Option<Duration> {
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
-    }
-    let value: u64 = digits.parse().ok()?;
-    match unit {
-        "H" => Some(Duration::from_secs(value * 3600)),
-        "M" => Some(Duration::from_secs(value * 60)),
-        "S" => Some(Duration::from_secs(value)),
-        "m" => Some(Duration::from_millis(value)),
-        "u" => Some(Duration::from_micros(value)),
-        "n" => Some(Duration::from_nanos(value)),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    #[test]
-    fn timeouts_are_parsed_in_all_units() {
-        assert_eq!(parse_timeout("2S"), Some(Duration::from_secs(2)));
-        assert_eq!(parse_timeout("150m"), Some(Duration::from_millis(150)));
-        assert_eq!(parse_timeout("1H"), Some(Duration::from_secs(3600)));
-        assert_eq!(parse_timeout("123456789m"), None);
-        assert_eq!(parse_timeout("5"), None);
-        assert_eq!(parse_timeout(""), None);
-    }
-
-    proptest! {
-        #[test]
-        fn arbitrary_timeouts_never_panic(text in "\\PC{0,12}") {
-            let _ = parse_timeout(&text);
-        }
-    }
 }

@@ -1,7 +1,6 @@
 //! Middleware for outgoing calls: CLIENT span, `traceparent`, status.
 
 use std::{
-    fmt,
     future::Future,
     pin::Pin,
     sync::Arc,
@@ -44,14 +43,9 @@ pub struct ClientService<S> {
     error_hook: Option<ErrorHook>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ErrorHook")]
 struct ErrorHook(Arc<dyn Fn(Status) -> Status + Send + Sync>);
-
-impl fmt::Debug for ErrorHook {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ErrorHook")
-    }
-}
 
 impl<S> ClientService<S> {
     /// The same channel, where `hook` replaces the status of a call that got no response. Errors of the server pass unchanged.

@@ -4,7 +4,7 @@
 //! passes each call through a worker task.
 
 use std::{
-    fmt, io,
+    io,
     pin::Pin,
     sync::Arc,
     time::{Duration, Instant},
@@ -54,6 +54,8 @@ pub(crate) enum Pings {
 #[error("transport error")]
 struct TransportError(#[source] BoxError);
 
+#[derive(derive_more::Debug)]
+#[debug("LocalClient")]
 pub(crate) struct LocalClient {
     dial: Dial,
     writes: Writes,
@@ -61,12 +63,6 @@ pub(crate) struct LocalClient {
     /// The runtime that created the client serves its connections, whichever one makes a call.
     runtime: Handle,
     sender: Mutex<Option<SendRequest<Body>>>,
-}
-
-impl fmt::Debug for LocalClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LocalClient")
-    }
 }
 
 impl LocalClient {

@@ -231,10 +231,11 @@ impl FromIterator<IpAddr> for Addresses {
     }
 }
 
-fn merge(intervals: &mut Vec<Interval>) {
+/// Sorts inclusive intervals, and joins those that overlap or touch.
+pub(super) fn merge<T: Copy + Ord + Into<u128>>(intervals: &mut Vec<(T, T)>) {
     intervals.sort_unstable();
     intervals.dedup_by(|next, last| {
-        let joins = next.0 <= last.1.saturating_add(1);
+        let joins = next.0.into() <= last.1.into().saturating_add(1);
         if joins {
             last.1 = last.1.max(next.1);
         }

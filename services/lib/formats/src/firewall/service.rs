@@ -190,15 +190,8 @@ impl Ports {
     #[must_use]
     pub fn new(ranges: &[(u16, u16)]) -> Self {
         let mut ranges = ranges.to_vec();
-        ranges.sort_unstable();
         // nft rejects a set whose elements overlap.
-        ranges.dedup_by(|next, last| {
-            let joins = next.0 <= last.1.saturating_add(1);
-            if joins {
-                last.1 = last.1.max(next.1);
-            }
-            joins
-        });
+        super::address::merge(&mut ranges);
         Self(ranges)
     }
 

@@ -4,18 +4,13 @@ use super::{VmConfig, state_disk::EFI};
 use crate::syntax::property;
 
 /// A warning with its remedy. It changes neither an exit code nor the exit status of a task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("{problem}; {remedy}")]
 pub struct Advice {
     /// The key, and what goes wrong.
     pub problem: &'static str,
     /// What to do about it.
     pub remedy: &'static str,
-}
-
-impl std::fmt::Display for Advice {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}; {}", self.problem, self.remedy)
-    }
 }
 
 /// For a VM that [wants KVM](wants_kvm) on a node without it.

@@ -3,7 +3,7 @@
 //! Commands that copy, move or delete volumes start from [`all`]. It does not validate a line's options, so a volume is
 //! found even on a line that cannot be started, and a volume of a kind that is not supported is reported, not skipped.
 
-use std::{collections::BTreeSet, fmt};
+use std::collections::BTreeSet;
 
 use quorate_types::Vmid;
 
@@ -53,7 +53,8 @@ pub enum Target {
 }
 
 /// One mention of a volume.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{} ({text})", self.label())]
 pub struct Reference {
     /// The section of its line.
     pub section: Section,
@@ -172,12 +173,6 @@ impl Reference {
             Target::Unsupported => Some(self.text.clone()),
             Target::Iso | Target::HostPath => None,
         }
-    }
-}
-
-impl fmt::Display for Reference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.label(), self.text)
     }
 }
 

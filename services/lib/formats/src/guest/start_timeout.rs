@@ -1,4 +1,5 @@
-//! How long QEMU may take to start. It first pins all memory for PCI passthrough, and preallocates huge pages.
+//! How long a start may take. QEMU first pins all memory for PCI passthrough and preallocates huge pages, and a hookscript runs
+//! before and after it.
 
 use std::time::Duration;
 
@@ -8,6 +9,10 @@ use super::{VmConfig, keys};
 pub const MIN: Duration = Duration::from_secs(30);
 /// The largest limit.
 pub const MAX: Duration = Duration::from_secs(86_400);
+/// The limit of a hookscript's `pre-start` phase, which may wait for something that the guest needs.
+pub const PRE_START_HOOK: Duration = Duration::from_secs(300);
+/// The limit of each other phase. It is shorter, because a stop waits for it.
+pub const HOOK: Duration = Duration::from_secs(60);
 /// The smallest limit with huge pages.
 const HUGE_PAGES_MIN: Duration = Duration::from_secs(150);
 const PASSTHROUGH_FACTOR: u32 = 4;
@@ -20,10 +25,13 @@ pub fn of(config: &VmConfig) -> Duration {
     of_current(config).max(of_current(&next))
 }
 
-/// The time that a caller adds to a deadline which suffices for a small VM.
+/// The time that a caller adds to a deadline which suffices for a small guest without a hookscript. A reboot runs all four phases.
 #[must_use]
 pub fn extra(config: &VmConfig) -> Duration {
-    of(config) - MIN
+    let mut next = config.clone();
+    next.apply_pending();
+    let has_script = config.get("hookscript").or(next.get("hookscript")).is_some();
+    of(config) - MIN + if has_script { PRE_START_HOOK + HOOK * 3 } else { Duration::ZERO }
 }
 
 /// [`extra`] for a config file. A malformed file needs none, because its start fails at once.
@@ -60,6 +68,14 @@ mod tests {
             ("memory: 18446744073709551615\nhostpci0: 01:00", 86_400),
         ] {
             assert_eq!((MIN + extra_for_file(text.as_bytes())).as_secs(), seconds, "{text}");
+        }
+    }
+
+    #[test]
+    fn callers_wait_for_a_hookscript_but_qemu_gets_no_more_time() {
+        for text in ["hookscript: local:snippets/a", "[PENDING]\nhookscript: local:snippets/a"] {
+            let config = VmConfig::parse(text.as_bytes()).unwrap();
+            assert_eq!((of(&config), extra(&config).as_secs()), (MIN, 480), "{text}");
         }
     }
 }

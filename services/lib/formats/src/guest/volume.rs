@@ -6,12 +6,13 @@
 //! LVM, ZFS and RBD have no directories and no extensions: `local-lvm:vm-100-disk-0`, the linked clone
 //! `local-zfs:base-100-disk-0/vm-101-disk-0`, and a container's ZFS file system `local-zfs:subvol-102-disk-0`.
 
-use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr};
+use std::{collections::BTreeMap, path::PathBuf, str::FromStr};
 
 use quorate_types::Vmid;
 
 /// A volume ID: a storage and a name on it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{storage}:{name}")]
 pub struct VolumeId {
     storage: String,
     name: String,
@@ -272,12 +273,6 @@ fn is_vmid(text: &str) -> bool {
 fn is_plain(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'+');
     name.bytes().all(plain) && name.len() <= 200
-}
-
-impl fmt::Display for VolumeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.storage, self.name)
-    }
 }
 
 /// Whether this is a valid storage name: a letter, then letters, digits, `-`, `_` or `.`.

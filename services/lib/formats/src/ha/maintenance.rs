@@ -57,7 +57,8 @@ pub struct Node {
 }
 
 /// How far a node's maintenance has come.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
     /// Guests are being moved away or shut down.
@@ -78,12 +79,7 @@ impl Phase {
     /// Its name in the file and in output.
     #[must_use]
     pub fn word(self) -> &'static str {
-        match self {
-            Self::Draining => "draining",
-            Self::Drained => "drained",
-            Self::Returning => "returning",
-            Self::Blocked => "blocked",
-        }
+        self.into()
     }
 }
 

@@ -1,6 +1,6 @@
 //! `ha/resources.cfg`: the guests that HA manages, and their requested states.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, str::FromStr};
 
 use quorate_types::GuestKind;
 
@@ -14,7 +14,9 @@ use crate::{
 pub const PATH: &str = paths::HA_RESOURCES;
 
 /// The requested state of a resource.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::IntoStaticStr, derive_more::Display)]
+#[strum(serialize_all = "snake_case")]
+#[display("{}", self.word())]
 pub enum RequestedState {
     /// Running on some node. `enabled` is an older name.
     #[default]
@@ -31,18 +33,7 @@ impl RequestedState {
     /// The value in the file.
     #[must_use]
     pub fn word(self) -> &'static str {
-        match self {
-            Self::Started => "started",
-            Self::Stopped => "stopped",
-            Self::Disabled => "disabled",
-            Self::Ignored => "ignored",
-        }
-    }
-}
-
-impl fmt::Display for RequestedState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
+        self.into()
     }
 }
 

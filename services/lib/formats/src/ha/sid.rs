@@ -2,7 +2,6 @@
 
 use std::{
     cmp::Ordering,
-    fmt,
     hash::{Hash, Hasher},
     str::FromStr,
 };
@@ -14,8 +13,9 @@ use serde::{Deserialize, Serialize};
 ///
 /// VMs and containers share one range of VMIDs, so IDs are compared and ordered by their VMID alone: a lookup does not need the
 /// kind. An ID that was made from a bare VMID has the kind of a VM; the keys of a map have the real one.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
+#[display("{}:{vmid}", self.prefix())]
 pub struct Sid {
     vmid: u32,
     kind: GuestKind,
@@ -139,12 +139,6 @@ impl TryFrom<String> for Sid {
 impl From<Sid> for String {
     fn from(sid: Sid) -> Self {
         sid.to_string()
-    }
-}
-
-impl fmt::Display for Sid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.prefix(), self.vmid)
     }
 }
 

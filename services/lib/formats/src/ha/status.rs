@@ -30,7 +30,8 @@ pub fn agent_path(node: &str) -> String {
 }
 
 /// The state of a resource, as decided by the manager.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum State {
     /// Stopped.
@@ -74,18 +75,7 @@ impl State {
     /// The value in the file.
     #[must_use]
     pub fn word(self) -> &'static str {
-        match self {
-            Self::Stopped => "stopped",
-            Self::RequestStop => "request_stop",
-            Self::Started => "started",
-            Self::Migrate => "migrate",
-            Self::Relocate => "relocate",
-            Self::Fence => "fence",
-            Self::Recovery => "recovery",
-            Self::Freeze => "freeze",
-            Self::Ignored => "ignored",
-            Self::Error => "error",
-        }
+        self.into()
     }
 }
 

@@ -7,7 +7,7 @@
 //!         rate 100
 //! ```
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, str::FromStr};
 
 use quorate_types::Vmid;
 
@@ -28,7 +28,8 @@ const KIND: &str = "local";
 const NUMBER_DIGITS: usize = 9;
 
 /// `VMID-NUMBER`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{vmid}-{number}")]
 pub struct JobId {
     /// The guest.
     pub vmid: Vmid,
@@ -42,7 +43,8 @@ pub struct JobId {
 pub struct JobIdError(String);
 
 /// How a job copies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{}", self.as_str())]
 pub enum Mode {
     /// It sends ZFS snapshots on a schedule.
     Scheduled,
@@ -100,7 +102,7 @@ pub struct Definition {
 }
 
 /// The file. A rewrite keeps comments, unknown keys and invalid jobs.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, derive_more::Display)]
 pub struct Config(SectionConfig);
 
 impl Config {
@@ -224,12 +226,6 @@ impl Config {
     }
 }
 
-impl fmt::Display for Config {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
 fn id_of(section: &Section) -> Option<JobId> {
     section.name.parse().ok().filter(|_| section.kind == KIND)
 }
@@ -325,12 +321,6 @@ impl FromStr for JobId {
     }
 }
 
-impl fmt::Display for JobId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.vmid, self.number)
-    }
-}
-
 impl Mode {
     /// The value in the file.
     #[must_use]
@@ -339,11 +329,5 @@ impl Mode {
             Self::Scheduled => "scheduled",
             Self::Sync => "sync",
         }
-    }
-}
-
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }

@@ -68,7 +68,8 @@ pub struct Unprotected {
 }
 
 /// The event that left a guest unprotected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
     /// The first copy has not finished.
@@ -249,20 +250,8 @@ impl Record {
 impl Cause {
     /// The value in the file.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Created => "created",
-            Self::ReplicaLost => "replica-lost",
-            Self::DiskFailed => "disk-failed",
-            Self::Planned => "planned",
-            Self::UncleanStop => "unclean-stop",
-            Self::BitmapLost => "bitmap-lost",
-            Self::CopyReplaced => "copy-replaced",
-            Self::OfflineWrite => "offline-write",
-            Self::Moved => "moved",
-            Self::Forced => "forced",
-            Self::Outdated => "outdated",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }
 

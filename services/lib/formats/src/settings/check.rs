@@ -1,9 +1,6 @@
 //! Looks settings up in the support table. Time and memory are linear in the input.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::schema::{Row, Schema, SectionSchema, Support, UnreadFile, Values};
 use crate::syntax::{
@@ -22,7 +19,8 @@ pub const OPTIONS_MAX: usize = 256;
 const EXCERPT_MAX: usize = 60;
 
 /// A setting that is not implemented.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{key}: {reason}")]
 pub struct Finding {
     /// The key (`net0`), or the section (`ct:100`).
     pub key: String,
@@ -61,12 +59,6 @@ impl Finding {
             }
         }
         rejected.into_iter().chain(ignored).take(FINDINGS_MAX).collect()
-    }
-}
-
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.key, self.reason)
     }
 }
 

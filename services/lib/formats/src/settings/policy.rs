@@ -51,27 +51,20 @@ impl fmt::Display for Access {
 }
 
 /// When a change to a running guest applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub enum Applies {
     /// It is pending until then.
+    #[display("next start")]
     NextStart,
     /// It is never pending, since the guest's process does not receive it.
+    #[display("at once")]
     AtOnce,
     /// It is applied to the running VM where possible, and is pending otherwise.
+    #[display("live")]
     Live,
     /// The key cannot be changed after the guest is created.
+    #[display("at creation")]
     AtCreation,
-}
-
-impl fmt::Display for Applies {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NextStart => "next start",
-            Self::AtOnce => "at once",
-            Self::Live => "live",
-            Self::AtCreation => "at creation",
-        })
-    }
 }
 
 /// Validates a key and its value; the error is the cause.

@@ -6,7 +6,8 @@ use super::policy::Policy;
 use crate::syntax::property::boolean;
 
 /// How Quorate treats a setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display(rename_all = "snake_case")]
 pub enum Support {
     /// It has its documented effect, or asks for what happens anyway.
     Implemented,
@@ -14,16 +15,6 @@ pub enum Support {
     Ignored,
     /// Ignoring it would change isolation, durability, firmware or devices: it is an error.
     Rejected,
-}
-
-impl fmt::Display for Support {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Implemented => "implemented",
-            Self::Ignored => "ignored",
-            Self::Rejected => "rejected",
-        })
-    }
 }
 
 /// The values to which a row applies.

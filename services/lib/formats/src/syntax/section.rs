@@ -3,10 +3,7 @@
 //! A key without a value means `1`, and the first line of a repeated key wins. Comments, unknown types and unknown keys survive a
 //! rewrite.
 
-use std::{
-    fmt, mem,
-    ops::{Deref, DerefMut},
-};
+use std::{fmt, mem};
 
 use super::{property, text};
 use crate::settings::excerpt;
@@ -28,8 +25,10 @@ pub struct Section {
 }
 
 /// A parsed file. It dereferences to its sections, in file order.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, derive_more::Deref, derive_more::DerefMut)]
 pub struct SectionConfig {
+    #[deref]
+    #[deref_mut]
     sections: Vec<Section>,
     /// Comment lines after the last section.
     trailing: Vec<String>,
@@ -152,20 +151,6 @@ impl SectionConfig {
     fn set_trailing(&mut self, mut comments: Vec<String>) {
         comments.pop_if(|line| line.is_empty());
         self.trailing = comments;
-    }
-}
-
-impl Deref for SectionConfig {
-    type Target = Vec<Section>;
-
-    fn deref(&self) -> &Vec<Section> {
-        &self.sections
-    }
-}
-
-impl DerefMut for SectionConfig {
-    fn deref_mut(&mut self) -> &mut Vec<Section> {
-        &mut self.sections
     }
 }
 

@@ -7,23 +7,12 @@ use std::{
 };
 
 use quorate_types::NodeId;
+pub use quorate_types::corosync::LinkMode;
 
 /// Links are numbered from 0 to one less than this.
 pub const LINKS_MAX: u8 = 8;
 /// Minimum configurable MTU: the size that every IPv4 network must carry.
 pub const FIXED_MTU_MIN: u16 = 576;
-
-/// `totem.link_mode`: which of a host's usable links carry data.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum LinkMode {
-    /// The link with the highest priority; the lowest number breaks ties.
-    #[default]
-    Passive,
-    /// All of them; the receiver drops duplicates.
-    Active,
-    /// Each link in turn, per packet.
-    RoundRobin,
-}
 
 /// Settings of one link, the same towards all hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -23,6 +23,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, Mac as _};
 use lanes::{LANES, LANES_MIN};
 use md5::Md5;
+pub use quorate_types::corosync::{Cipher, Hash};
 use ring::hmac::{HMAC_SHA256, HMAC_SHA512, Key as RingKey};
 use sha1::Sha1;
 use sha2::{Sha384, Sha512};
@@ -39,66 +40,14 @@ pub const KEY_MIN: usize = 128;
 /// Maximum key length in bytes.
 pub const KEY_MAX: usize = 4096;
 
-/// `crypto_cipher` of corosync.conf.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Cipher {
-    /// Packets are not encrypted.
-    #[default]
-    None,
-    /// AES-128 in CBC mode.
-    Aes128,
-    /// AES-192 in CBC mode.
-    Aes192,
-    /// AES-256 in CBC mode.
-    Aes256,
-}
-
-/// `crypto_hash` of corosync.conf.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Hash {
-    /// Packets are not authenticated.
-    #[default]
-    None,
-    /// HMAC-MD5, 16 bytes.
-    Md5,
-    /// HMAC-SHA-1, 20 bytes.
-    Sha1,
-    /// HMAC-SHA-256, 32 bytes.
-    Sha256,
-    /// HMAC-SHA-384, 48 bytes.
-    Sha384,
-    /// HMAC-SHA-512, 64 bytes.
-    Sha512,
-}
-
-impl Hash {
-    /// Length of the digest in bytes.
-    #[must_use]
-    pub const fn digest_length(self) -> usize {
-        match self {
-            Self::None => 0,
-            Self::Md5 => 16,
-            Self::Sha1 => 20,
-            Self::Sha256 => 32,
-            Self::Sha384 => 48,
-            Self::Sha512 => 64,
-        }
-    }
-}
-
 /// The bytes of a key file. Wiped from memory on drop, never printed.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
+#[debug("Key({} bytes)", self.0.len())]
 pub struct Key(Zeroizing<Vec<u8>>);
 
 impl From<Vec<u8>> for Key {
     fn from(bytes: Vec<u8>) -> Self {
         Self(Zeroizing::new(bytes))
-    }
-}
-
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Key({} bytes)", self.0.len())
     }
 }
 

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use strum::VariantArray;
+
 /// Why a packet was dropped. None of these is an error: bad input is normal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum Drop {
     /// Its source address is not in the access list of the link.
     UnlistedAddress,
@@ -56,63 +59,10 @@ pub enum Drop {
 }
 
 impl Drop {
-    /// All reasons, in the order of their counters.
-    pub const ALL: [Self; 24] = [
-        Self::UnlistedAddress,
-        Self::NotAuthentic,
-        Self::BadCiphertext,
-        Self::TooShort,
-        Self::BadVersion,
-        Self::UnknownType,
-        Self::NoSuchHost,
-        Self::WrongLink,
-        Self::WrongAddress,
-        Self::UnreachableSource,
-        Self::UnreachableTarget,
-        Self::Duplicate,
-        Self::DuplicateFragment,
-        Self::BadFragment,
-        Self::BadChannel,
-        Self::Compressed,
-        Self::NotTotem,
-        Self::ForeignTarget,
-        Self::BadTime,
-        Self::UnexpectedReply,
-        Self::TooLong,
-        Self::UnknownSession,
-        Self::Replayed,
-        Self::LegacyFormat,
-    ];
-
     /// The name used as a metric label.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::UnlistedAddress => "unlisted_address",
-            Self::NotAuthentic => "not_authentic",
-            Self::BadCiphertext => "bad_ciphertext",
-            Self::TooShort => "too_short",
-            Self::BadVersion => "bad_version",
-            Self::UnknownType => "unknown_type",
-            Self::NoSuchHost => "no_such_host",
-            Self::WrongLink => "wrong_link",
-            Self::WrongAddress => "wrong_address",
-            Self::UnreachableSource => "unreachable_source",
-            Self::UnreachableTarget => "unreachable_target",
-            Self::Duplicate => "duplicate",
-            Self::DuplicateFragment => "duplicate_fragment",
-            Self::BadFragment => "bad_fragment",
-            Self::BadChannel => "bad_channel",
-            Self::Compressed => "compressed",
-            Self::NotTotem => "not_totem",
-            Self::ForeignTarget => "foreign_target",
-            Self::BadTime => "bad_time",
-            Self::UnexpectedReply => "unexpected_reply",
-            Self::TooLong => "too_long",
-            Self::UnknownSession => "unknown_session",
-            Self::Replayed => "replayed",
-            Self::LegacyFormat => "legacy_format",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -127,7 +77,7 @@ pub struct Stats {
     pub incomplete: u64,
     /// Bytes currently buffered for reassembly. Bounded: 32 packets per host.
     pub reassembly_bytes: usize,
-    pub(super) dropped: [u64; Drop::ALL.len()],
+    pub(super) dropped: [u64; Drop::VARIANTS.len()],
 }
 
 impl Stats {
@@ -260,7 +210,7 @@ mod tests {
 
     #[test]
     fn table_has_a_counter_for_each_reason() {
-        for (index, reason) in Drop::ALL.into_iter().enumerate() {
+        for (index, reason) in Drop::VARIANTS.iter().copied().enumerate() {
             assert_eq!(reason as usize, index);
         }
     }

@@ -2,8 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use strum::VariantArray;
+
 /// Why a packet was dropped. None of these is an error: bad input is normal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum Drop {
     /// Too short, or a field that cannot be (node id 0, an index beyond the list).
     Malformed,
@@ -44,49 +47,10 @@ pub enum Drop {
 }
 
 impl Drop {
-    /// All reasons, in the order of their counters.
-    pub const ALL: [Self; 17] = [
-        Self::Malformed,
-        Self::BadMagic,
-        Self::BigEndian,
-        Self::BadVersion,
-        Self::UnknownType,
-        Self::TooLong,
-        Self::ForeignRing,
-        Self::ForeignMessage,
-        Self::DuplicateToken,
-        Self::DuplicateMessage,
-        Self::OutOfWindow,
-        Self::WrongState,
-        Self::UnexpectedCommitToken,
-        Self::StaleJoin,
-        Self::JoinAfterPause,
-        Self::QueueFull,
-        Self::BadRecovered,
-    ];
-
     /// The name used as a metric label.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Malformed => "malformed",
-            Self::BadMagic => "bad_magic",
-            Self::BigEndian => "big_endian",
-            Self::BadVersion => "bad_version",
-            Self::UnknownType => "unknown_type",
-            Self::TooLong => "too_long",
-            Self::ForeignRing => "foreign_ring",
-            Self::ForeignMessage => "foreign_message",
-            Self::DuplicateToken => "duplicate_token",
-            Self::DuplicateMessage => "duplicate_message",
-            Self::OutOfWindow => "out_of_window",
-            Self::WrongState => "wrong_state",
-            Self::UnexpectedCommitToken => "unexpected_commit_token",
-            Self::StaleJoin => "stale_join",
-            Self::JoinAfterPause => "join_after_pause",
-            Self::QueueFull => "queue_full",
-            Self::BadRecovered => "bad_recovered",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -169,7 +133,7 @@ pub struct Stats {
     pub backlog: u32,
     /// Pauses of this process longer than half the token timeout.
     pub pauses: u64,
-    dropped: [u64; Drop::ALL.len()],
+    dropped: [u64; Drop::VARIANTS.len()],
 }
 
 impl Stats {
@@ -212,15 +176,15 @@ mod tests {
     fn every_drop_reason_has_its_own_counter_and_name() {
         let mut stats = Stats::default();
 
-        for reason in Drop::ALL {
+        for &reason in Drop::VARIANTS {
             stats.count_drop(reason);
         }
 
-        for (index, reason) in Drop::ALL.into_iter().enumerate() {
+        for (index, reason) in Drop::VARIANTS.iter().copied().enumerate() {
             assert_eq!(reason as usize, index);
             assert_eq!(stats.dropped(reason), 1, "{}", reason.name());
         }
-        assert_eq!(stats.rx_msg_dropped(), Drop::ALL.len() as u64);
+        assert_eq!(stats.rx_msg_dropped(), Drop::VARIANTS.len() as u64);
     }
 
     #[test]

@@ -2,8 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use strum::VariantArray;
+
 /// The ring's timers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub(super) enum Timer {
     /// No token for too long: the ring is broken.
     Token,
@@ -31,27 +33,10 @@ pub(super) enum Timer {
     Probe,
 }
 
-impl Timer {
-    const ALL: [Self; 12] = [
-        Self::Token,
-        Self::Heartbeat,
-        Self::TokenWarning,
-        Self::TokenRetransmit,
-        Self::TokenHold,
-        Self::OwnToken,
-        Self::Join,
-        Self::SendJoin,
-        Self::Consensus,
-        Self::Merge,
-        Self::Pause,
-        Self::Probe,
-    ];
-}
-
 /// The deadlines that are set.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    deadlines: [Option<Instant>; Timer::ALL.len()],
+    deadlines: [Option<Instant>; Timer::VARIANTS.len()],
 }
 
 impl Timers {
@@ -82,8 +67,11 @@ impl Timers {
     /// Takes out the earliest timer whose deadline has come.
     pub(super) fn take_expired(&mut self, now: Instant) -> Option<Timer> {
         let due = |timer: &Timer| self.deadlines[*timer as usize].filter(|at| *at <= now);
-        let timer =
-            Timer::ALL.into_iter().filter(|t| due(t).is_some()).min_by_key(|t| (due(t), *t as usize))?;
+        let timer = Timer::VARIANTS
+            .iter()
+            .copied()
+            .filter(|t| due(t).is_some())
+            .min_by_key(|t| (due(t), *t as usize))?;
         self.cancel(timer);
         Some(timer)
     }
@@ -132,7 +120,7 @@ mod tests {
 
     #[test]
     fn table_has_a_place_for_each_timer() {
-        for (index, timer) in Timer::ALL.into_iter().enumerate() {
+        for (index, timer) in Timer::VARIANTS.iter().copied().enumerate() {
             assert_eq!(timer as usize, index);
         }
     }

@@ -208,7 +208,7 @@ fn our_links_accept_every_packet_that_a_recorded_node_received() {
 
         // The only packets dropped are replies to the recorded node's requests.
         let stats = replay.links.stats();
-        for reason in Drop::ALL {
+        for &reason in <Drop as strum::VariantArray>::VARIANTS {
             let expected = matches!(reason, Drop::BadTime | Drop::UnexpectedReply);
             assert_eq!(stats.dropped(reason) > 0, expected, "{}: {}", reason.name(), stats.dropped(reason));
         }

@@ -3,43 +3,9 @@
 use std::time::Duration;
 
 use quorate_types::NodeId;
-
-/// The server's decision algorithm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Algorithm {
-    /// `test`: corosync's template algorithm, for development only.
-    Test,
-    /// `ffsplit` (fifty-fifty split): one vote for the largest partition; the score and the tie breaker decide between halves.
-    Ffsplit,
-    /// `2nodelms`: `lms` for two nodes, for development only.
-    TwoNodeLms,
-    /// `lms` (last man standing): enough votes to make a single node quorate.
-    Lms,
-}
-
-/// Selects one of two equal partitions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum TieBreaker {
-    /// The partition with the lowest node ID.
-    #[default]
-    Lowest,
-    /// The partition with the highest node ID.
-    Highest,
-    /// The partition with the given node.
-    Node(NodeId),
-}
-
-/// The TLS mode of the connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Encryption {
-    /// No TLS.
-    Off,
-    /// TLS if the server supports it.
-    #[default]
-    On,
-    /// The connection fails unless the server supports TLS.
-    Required,
-}
+pub use quorate_types::corosync::{
+    DeviceAlgorithm as Algorithm, DeviceTieBreaker as TieBreaker, DeviceTls as Encryption,
+};
 
 /// The configuration of a client.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! The client's inputs and outputs.
 
 use bytes::Bytes;
+pub use quorate_types::corosync::{DeviceVote as Vote, NodeState};
 use quorate_types::{NodeId, RingId};
 
 use crate::Config;
@@ -41,30 +42,6 @@ pub enum Input {
     Reconfigure(Config),
     /// The deadline has passed.
     Timer,
-}
-
-/// A node's state, as this node sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NodeState {
-    /// In the ring.
-    Member,
-    /// Not in the ring.
-    Dead,
-    /// In the ring, but leaving permanently.
-    Leaving,
-}
-
-/// The server's vote for this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Vote {
-    /// There is no connection, so no decision is pending.
-    Unreachable,
-    /// The vote for the current ring is pending.
-    Undecided,
-    /// The server grants its votes to this partition.
-    Granted,
-    /// The server denies its votes to this partition.
-    Refused,
 }
 
 /// An output of the client. Outputs must be executed in order.

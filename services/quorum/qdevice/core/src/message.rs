@@ -17,6 +17,7 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_types::{NodeId, RingId};
+use strum::VariantArray;
 
 use crate::{
     Algorithm, NodeState, TieBreaker,
@@ -25,7 +26,7 @@ use crate::{
 };
 
 /// Type of a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 #[repr(u16)]
 #[allow(missing_docs, reason = "the names are those of the table above")]
 pub enum Kind {
@@ -50,30 +51,8 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All of them, by number.
-    pub const ALL: [Self; 18] = [
-        Self::Preinit,
-        Self::PreinitReply,
-        Self::StartTls,
-        Self::Init,
-        Self::InitReply,
-        Self::ServerError,
-        Self::SetOption,
-        Self::SetOptionReply,
-        Self::EchoRequest,
-        Self::EchoReply,
-        Self::NodeList,
-        Self::NodeListReply,
-        Self::AskForVote,
-        Self::AskForVoteReply,
-        Self::VoteInfo,
-        Self::VoteInfoReply,
-        Self::HeuristicsChange,
-        Self::HeuristicsChangeReply,
-    ];
-
     fn from_wire(number: u16) -> Option<Self> {
-        Self::ALL.get(usize::from(number)).copied()
+        Self::VARIANTS.get(usize::from(number)).copied()
     }
 }
 
@@ -134,10 +113,7 @@ pub struct ErrorCode(pub u16);
 impl ErrorCode {
     /// All is well.
     pub const NONE: Self = Self(0);
-    /// Another node of the cluster is connected with another tie breaker.
-    pub const TIE_BREAKER_DIFFERS: Self = Self(15);
-    /// Another node of the cluster is connected with another algorithm.
-    pub const ALGORITHM_DIFFERS: Self = Self(16);
+
     /// A node with this id is connected already.
     pub const DUPLICATE_NODE_ID: Self = Self(17);
 

@@ -65,12 +65,21 @@ pub(crate) enum Field {
 }
 
 /// The fields in these bytes; `None` stands for one that is not known.
-pub(crate) fn fields(mut bytes: &[u8]) -> impl Iterator<Item = Result<Option<Field>, DecodeError>> {
+pub(crate) fn fields(bytes: &[u8]) -> impl Iterator<Item = Result<Option<Field>, DecodeError>> {
+    selected_fields(bytes, |_| true)
+}
+
+/// Like [`fields`], but treats the fields whose numbers are not wanted as unknown.
+fn selected_fields(
+    mut bytes: &[u8],
+    is_wanted: fn(u16) -> bool,
+) -> impl Iterator<Item = Result<Option<Field>, DecodeError>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {
             return None;
         }
-        let field = split(&mut bytes).and_then(|(number, value)| Field::read(number, value));
+        let read = |(number, value)| if is_wanted(number) { Field::read(number, value) } else { Ok(None) };
+        let field = split(&mut bytes).and_then(read);
         if field.is_err() {
             bytes = &[];
         }
@@ -291,7 +300,8 @@ impl Value<'_> {
 
     fn listed_node(&self) -> Result<ListedNode, DecodeError> {
         let (mut node, mut state) = (None, None);
-        for field in fields_of_node(self.bytes) {
+        // A node within a node is not followed.
+        for field in selected_fields(self.bytes, |number| matches!(number, NODE | STATE)) {
             match field? {
                 Some(Field::Node(id)) => node = Some(id),
                 Some(Field::State(is)) => state = Some(is),
@@ -301,21 +311,4 @@ impl Value<'_> {
         let node = node.ok_or(DecodeError::Length { field: self.number, length: self.bytes.len() })?;
         Ok(ListedNode { node, state })
     }
-}
-
-/// As [`fields`], for the two that a listed node has: a node within a node is not followed.
-fn fields_of_node(mut bytes: &[u8]) -> impl Iterator<Item = Result<Option<Field>, DecodeError>> {
-    std::iter::from_fn(move || {
-        if bytes.is_empty() {
-            return None;
-        }
-        let field = split(&mut bytes).and_then(|(number, value)| match number {
-            NODE | STATE => Field::read(number, value),
-            _ => Ok(None),
-        });
-        if field.is_err() {
-            bytes = &[];
-        }
-        Some(field)
-    })
 }

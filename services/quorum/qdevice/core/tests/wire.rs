@@ -90,7 +90,7 @@ fn node() -> impl Strategy<Value = NodeId> {
 fn message() -> impl Strategy<Value = Message> {
     let numbers = || option::of(vec(any::<u16>(), 0..20));
     let about = (
-        prop::sample::select(Kind::ALL.to_vec()),
+        prop::sample::select(<Kind as strum::VariantArray>::VARIANTS),
         any::<Option<u32>>(),
         option::of("[a-z]{0,20}"),
         any::<Option<bool>>(),

@@ -4,7 +4,6 @@
 
 use std::{
     collections::HashMap,
-    fmt,
     future::poll_fn,
     io,
     sync::{
@@ -52,6 +51,8 @@ type Dial = Box<dyn Fn() -> Option<LocalStream> + Send + Sync>;
 /// A request and the receiver of its response, or a reset.
 type Outgoing = (Frame, Option<oneshot::Sender<Message>>);
 
+#[derive(derive_more::Debug)]
+#[debug("UnaryClient")]
 pub(crate) struct UnaryClient {
     dial: Dial,
     calls: Calls,
@@ -67,12 +68,6 @@ struct Connection {
     outgoing: mpsc::UnboundedSender<Outgoing>,
     /// Whether the socket is full. Requests for a hung server must not accumulate here.
     is_full: Arc<AtomicBool>,
-}
-
-impl fmt::Debug for UnaryClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("UnaryClient")
-    }
 }
 
 impl UnaryClient {

@@ -1,6 +1,6 @@
 //! A container's NIC: `net0: name=eth0,bridge=vmbr0,hwaddr=BC:24:11:00:00:01,ip=10.0.0.5/24,gw=10.0.0.1`.
 
-use std::{fmt, net::IpAddr};
+use std::net::IpAddr;
 
 use crate::{
     guest::{
@@ -33,7 +33,8 @@ pub enum Addressing {
 }
 
 /// A NIC of a container.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{options}")]
 pub struct Interface {
     /// The number in its key.
     pub number: u32,
@@ -202,12 +203,6 @@ impl Interface {
 /// Whether the container configures the address itself.
 fn is_automatic(text: &str) -> bool {
     matches!(text, "dhcp" | "auto" | "manual")
-}
-
-impl fmt::Display for Interface {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.options.fmt(f)
-    }
 }
 
 #[cfg(test)]

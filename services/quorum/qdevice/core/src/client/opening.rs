@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use strum::VariantArray as _;
 use tracing::info;
 
 use super::{Client, Joined, Phase, lease::Lease, verdict::Verdict};
@@ -124,7 +125,7 @@ impl Client {
         let config = &self.config;
         let heartbeat = u32::try_from(config.heartbeat.as_millis()).unwrap_or(u32::MAX);
         let message = Message {
-            messages: Some(Kind::ALL.iter().map(|kind| *kind as u16).collect()),
+            messages: Some(Kind::VARIANTS.iter().map(|kind| *kind as u16).collect()),
             fields: Some(tlv::KNOWN.to_vec()),
             node: Some(config.me),
             algorithm: Some(config.algorithm),
