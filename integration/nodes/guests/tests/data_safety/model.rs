@@ -17,7 +17,8 @@ fn model(lab: &Lab, storage: &str, options: &str) -> Command {
 }
 
 async fn run_model(options: &str) {
-    let fixture = Fixture::new(2).await;
+    // A synchronous job needs a third vote.
+    let fixture = Fixture::new(if options.contains("--replicated") { 3 } else { 2 }).await;
     let mut disks = Vec::new();
     if options.contains("--full") {
         let local = fixture.lab.all().into_iter().map(|node| node.root().as_path().join("var/lib/vz"));
