@@ -13,6 +13,7 @@
 mod arming;
 mod commands;
 mod groups;
+pub(crate) mod protection;
 mod resources;
 mod rules;
 mod run;

@@ -6,6 +6,7 @@ use jiff::tz::TimeZone;
 use quorate_proto::ha::v1::{GetStatusRequest, GetStatusResponse};
 use serde::{Serialize, Serializer};
 
+use super::protection::Protection;
 use crate::{
     client::Client,
     error::Error,
@@ -15,11 +16,11 @@ use crate::{
 
 /// Show the status of the HA manager, the nodes and the resources.
 ///
-/// Errors in the HA configuration, and the reason why a guest is not in its requested state or location, are printed to standard
-/// error.
+/// Errors in the HA configuration, the guests that are not protected, and the reason why a guest is not in its requested state or
+/// location, are printed to standard error.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Also show the failover time after a node failure, and the usable replicas
+    /// Also show the failover time after a node failure, the verdict on each guest, and the usable replicas
     #[arg(long)]
     verbose: bool,
 }
@@ -52,6 +53,7 @@ struct Service {
     #[serde(serialize_with = "rfc3339")]
     unprotected_since: Option<jiff::Timestamp>,
     unprotected_reason: String,
+    protection: Protection,
 }
 
 /// `2026-03-07T09:15:02Z`.
@@ -102,6 +104,7 @@ impl From<GetStatusResponse> for Status {
             replica_time: time::timestamp(service.replica_time.as_ref()),
             unprotected_since: time::timestamp(service.unprotected_since.as_ref()),
             unprotected_reason: service.unprotected_reason,
+            protection: service.protection.unwrap_or_default().into(),
         };
         Self {
             node: answer.node,
@@ -130,9 +133,9 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
         for service in status.services.iter().filter(|service| !service.reason.is_empty()) {
             note(format!("{}: {}", service.sid, service.reason));
         }
-        for warning in status.services.iter().filter_map(|service| unprotected(service, &TimeZone::system()))
+        for Service { sid, protection, .. } in status.services.iter().filter(|it| it.protection.is_warning())
         {
-            warn(&warning);
+            warn(protection.sentence(sid));
         }
         for (effect, sids) in fencing_notes(&status) {
             note(format!("{}: {effect}", sids.join(", ")));
@@ -141,25 +144,11 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
     Ok(())
 }
 
-/// The warning for a replicated guest that is to run, and that no other node could restart.
-fn unprotected(service: &Service, zone: &TimeZone) -> Option<String> {
-    let Service { sid, wanted, unprotected_reason, unprotected_since, .. } = service;
-    let since = unprotected_since
-        .map(|time| format!(" since {}", time::ctime(&time.to_zoned_datetime(zone.clone()))));
-    (!unprotected_reason.is_empty() && wanted == "started")
-        .then(|| format!("{sid} is unprotected{}: {unprotected_reason}", since.unwrap_or_default()))
-}
-
-/// The guests that fencing does not simply suspend, grouped by what it does and why.
+/// The guests that fencing kills or has killed, grouped by the cause.
 fn fencing_notes(status: &Status) -> BTreeMap<String, Vec<&str>> {
     let mut notes: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for Service { sid, fencing, fencing_cause, was_killed, unprotected_reason, .. } in &status.services {
-        let effect = match fencing.as_str() {
-            "exempt" if !unprotected_reason.is_empty() && fencing_cause == unprotected_reason => None,
-            "kill" => Some("killed instead of suspended if the HA lease expires"),
-            "exempt" if status.resource_mode.is_empty() => Some("neither fenced nor recovered automatically"),
-            _ => None,
-        };
+    for Service { sid, fencing, fencing_cause, was_killed, .. } in &status.services {
+        let effect = (fencing == "kill").then_some("killed instead of suspended if the HA lease expires");
         let past = was_killed.then(|| "killed when the HA lease last expired".to_owned());
         for note in effect.map(|effect| format!("{effect}: {fencing_cause}")).into_iter().chain(past) {
             notes.entry(note).or_default().push(sid);
@@ -199,6 +188,9 @@ fn text(status: &Status, verbose: bool, zone: &TimeZone) -> String {
             seconds(status.takeover_ms),
             seconds(status.ring_worst_case_ms)
         );
+        for Service { sid, protection, .. } in &status.services {
+            text += &format!("protection {sid} ({})\n", protection.state);
+        }
         for service in status.services.iter().filter(|service| !service.replicas.is_empty()) {
             let data = service.replica_time.map_or_else(|| "current".to_owned(), |time| when(Some(time)));
             text += &format!("replica {} ({}, {data})\n", service.sid, service.replicas.join(" "));
@@ -212,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_notes_name_the_guests_that_are_killed_or_exempt() {
+    fn the_notes_name_the_guests_that_are_killed() {
         let service = |sid: &str, fencing: &str, cause: &str, was_killed| Service {
             sid: sid.into(),
             fencing: fencing.into(),
@@ -233,13 +225,9 @@ mod tests {
         let expected = [
             "ct:102, ct:103: killed instead of suspended if the HA lease expires: a container",
             "vm:101, ct:102: killed when the HA lease last expired",
-            "vm:104: neither fenced nor recovered automatically: a local disk",
         ];
 
-        let mut status = Status { services, ..Status::default() };
-        assert_eq!(lines(&status), expected);
-        status.resource_mode = "freeze".into();
-        assert_eq!(lines(&status), expected[..2], "all guests are exempt while HA is disarmed");
+        assert_eq!(lines(&Status { services, ..Status::default() }), expected);
     }
 
     #[test]
@@ -266,6 +254,7 @@ mod tests {
                 node: "node1".into(),
                 state: "started".into(),
                 wanted: "started".into(),
+                protection: Protection { state: "protected".into(), ..Protection::default() },
                 ..Service::default()
             }],
             ..Status::default()
@@ -277,7 +266,8 @@ mod tests {
              lrm node1 (active, Sat Mar  7 09:15:02 2026)\n\
              lrm node2 (idle, Sat Mar  7 09:15:02 2026)\n\
              service vm:100 (node1, started)\n\
-             failover: guests of a failed node restart on another node within 13 s; the ring recovers within 0.6 s\n"
+             failover: guests of a failed node restart on another node within 13 s; the ring recovers within 0.6 s\n\
+             protection vm:100 (protected)\n"
         );
     }
 }

@@ -1,12 +1,18 @@
 //! `pvesr list`, `status` and `read`. The tables have the columns of Proxmox VE.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use quorate_daemon::status;
-use quorate_formats::replication::{JobId, config::DEFAULT_SCHEDULE};
+use quorate_formats::{
+    ha::Sid,
+    replication::{JobId, config::DEFAULT_SCHEDULE},
+};
 use quorate_proto::guest::v1::{
     ListReplicationJobsRequest, ListReplicationJobsResponse, ReplicationJob, ReplicationMode,
     ReplicationProgress, ReplicationState,
 };
+use quorate_proto::ha::v1::GetStatusRequest;
 use quorate_types::Reason;
 use serde_json::{Map, Value, json};
 use tonic::Code;
@@ -15,6 +21,7 @@ use super::service;
 use crate::{
     client::Client,
     error::Error,
+    ha::protection::Protection,
     number,
     output::{Output, note, printable, tabulate, warn},
     time,
@@ -47,11 +54,37 @@ pub(super) async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Er
 
 pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
     let jobs = jobs(client, args.guest.unwrap_or(0), !args.all && args.guest.is_none()).await?.jobs;
-    out.answer(&jobs.iter().map(document).collect::<Vec<_>>(), || status_table(&jobs, Timestamp::now()))?;
+    let verdicts = if jobs.is_empty() { Verdicts::new() } else { verdicts(client).await };
+    let with_verdict = |job: &ReplicationJob| {
+        let mut document = document(job);
+        document["protection"] = json!(verdicts.get(&job.vmid));
+        document
+    };
+    let documents: Vec<Value> = jobs.iter().map(with_verdict).collect();
+    out.answer(&documents, || status_table(&jobs, &verdicts, Timestamp::now()))?;
     for job in jobs.iter().filter(|_| !out.is_json()) {
         notes(job).for_each(|text| note(format!("job {}: {text}", job.id)));
     }
     Ok(())
+}
+
+/// The verdicts on the HA guests, by VMID.
+type Verdicts = BTreeMap<u32, Protection>;
+
+/// The jobs are shown even if had does not respond.
+async fn verdicts(client: &Client) -> Verdicts {
+    match client.ha().get_status(client.request(GetStatusRequest {})).await {
+        Ok(response) => {
+            let services = response.into_inner().services.into_iter();
+            services
+                .filter_map(|it| Some((it.sid.parse::<Sid>().ok()?.vmid(), it.protection?.into())))
+                .collect()
+        }
+        Err(error) => {
+            warn(format!("cannot tell whether HA protects these guests: {}", error.message()));
+            Verdicts::new()
+        }
+    }
 }
 
 pub(super) async fn read(id: JobId, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
@@ -124,7 +157,7 @@ fn word(time: Timestamp) -> String {
     time::local(time).replace(' ', "_")
 }
 
-fn status_table(jobs: &[ReplicationJob], now: Timestamp) -> String {
+fn status_table(jobs: &[ReplicationJob], verdicts: &Verdicts, now: Timestamp) -> String {
     let row = |job: &ReplicationJob| {
         let next = time::timestamp(job.next_sync.as_ref());
         let next = next.map(|next| if next > now { word(next) } else { "pending".to_owned() });
@@ -133,13 +166,22 @@ fn status_table(jobs: &[ReplicationJob], now: Timestamp) -> String {
         let [last, next, duration] = [time::timestamp(job.last_sync.as_ref()).map(word), next, seconds]
             .map(|cell| cell.unwrap_or_else(|| "-".to_owned()));
         let (target, failures) = (format!("local/{}", job.target), job.failures.to_string());
-        [job.id.clone(), yes_no(job.enabled), target, last, next, duration, failures, state(job)]
+        let state = state_under_ha(job, verdicts.get(&job.vmid));
+        [job.id.clone(), yes_no(job.enabled), target, last, next, duration, failures, state]
     };
     let header = ["JobID", "Enabled", "Target", "LastSync", "NextSync", "Duration", "FailCount", "State"];
     table(header, jobs.iter().map(row))
 }
 
-/// The last column. Monitoring scripts accept `OK` and `SYNCING`.
+/// The last column. The verdict on an HA guest replaces the job's own `OK` or `UNPROTECTED`, and follows any other state.
+fn state_under_ha(job: &ReplicationJob, verdict: Option<&Protection>) -> String {
+    let own = state(job);
+    let Some(verdict) = verdict.filter(|verdict| verdict.is_warning()) else { return own };
+    let verdict = format!("{}{}", verdict.state.to_ascii_uppercase(), verdict.details());
+    if own == "OK" || own.starts_with("UNPROTECTED") { verdict } else { format!("{own}; {verdict}") }
+}
+
+/// The state of the job itself. Monitoring scripts accept `OK` and `SYNCING`.
 fn state(job: &ReplicationJob) -> String {
     let is_sync = job.mode() == ReplicationMode::Sync;
     match job.state() {
@@ -238,10 +280,28 @@ mod tests {
             error: "out of\nspace".into(),
             ..job("101-0", ReplicationMode::Scheduled, ReplicationState::Failed)
         };
-        let text = status_table(&[failed], Timestamp::from_second(1_000_901).unwrap());
+        let text = status_table(&[failed], &Verdicts::new(), Timestamp::from_second(1_000_901).unwrap());
         let words: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
         assert!(words[3].starts_with("1970-01-1") && words[3].contains('_'), "{text}");
         assert_eq!(words[4..], ["pending", "2.050", "1", "out", r"of\nspace"]);
+    }
+
+    #[test]
+    fn a_job_is_not_ok_while_ha_does_not_protect_its_guest() {
+        let verdict = |state: &str| Protection {
+            state: state.into(),
+            since: None,
+            reason: "why".into(),
+            remedy: "how".into(),
+        };
+        for (state, verdict, expected) in [
+            (ReplicationState::Current, verdict("protected"), "OK"),
+            (ReplicationState::Current, verdict("unprotected"), "UNPROTECTED: why; how"),
+            (ReplicationState::Stale, verdict("blocked"), "BLOCKED: why; how"),
+            (ReplicationState::Syncing, verdict("unprotected"), "SYNCING; UNPROTECTED: why; how"),
+        ] {
+            assert_eq!(state_under_ha(&job("100-0", ReplicationMode::Sync, state), Some(&verdict)), expected);
+        }
     }
 
     #[test]

@@ -82,7 +82,9 @@ pub(crate) struct Cluster {
     /// The last synchronized ring had no corosync member. False until one has been seen.
     is_without_corosync: bool,
     device: Option<DeviceTimeouts>,
-    is_two_node: bool,
+    pub(crate) is_two_node: bool,
+    /// For each member whose failure would cost the quorum, a clause with the votes.
+    pub(crate) quorum_loss: BTreeMap<String, String>,
     is_overridden: bool,
     pub(crate) voters: Voters,
     /// IDs of the nodes in the ring.
@@ -223,6 +225,8 @@ impl Cluster {
         let members = status.nodes.iter().filter(|node| node.state() == State::Member);
         (self.member_ids, self.members) = members.map(|node| (node.node_id, name(node))).unzip();
         self.nodes = status.nodes.iter().map(name).collect();
+        let loss = |member: &String| Some((member.clone(), quorum::loss_without(status, &[member])?));
+        self.quorum_loss = self.members.iter().filter_map(loss).collect();
         (self.ring, self.unsynced) = (status.ring, &self.member_ids - &synced);
     }
 

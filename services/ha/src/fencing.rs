@@ -8,6 +8,7 @@ use ha_core::{
     model::Inventory,
     status::{Mode, MountProtection, State},
     times::RESTART,
+    verdict::Exemption,
 };
 use quorate_formats::{
     guest::{VmConfig, container::Mount},
@@ -163,6 +164,20 @@ pub(crate) struct Local<'a> {
     /// `None` if it has no process.
     pub(crate) guest: Option<&'a Guest>,
     pub(crate) lease_has_expired: bool,
+}
+
+/// A status with only the node of a resource, and whether and how it is fenced.
+pub(crate) fn of(snapshot: &Snapshot, sid: Sid) -> Service {
+    let node = snapshot.files.owner(sid).unwrap_or_default().to_owned();
+    let mut service = Service { node, ..Service::default() };
+    describe(snapshot, sid, None, &mut service);
+    service
+}
+
+/// The exemption in such a status.
+pub(crate) fn exemption(service: &Service) -> Option<Exemption<'_>> {
+    let cause = service.fencing_cause.trim_end_matches(WATCHDOG_REMEDY);
+    (service.fencing == "exempt").then_some(Exemption { cause, needs_watchdog: service.needs_watchdog })
 }
 
 /// Adds to the status of a resource whether and how it is fenced.

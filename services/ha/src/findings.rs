@@ -1,4 +1,4 @@
-//! Findings about HA guests that should run and do not. They follow from the manager's status, or from a failure to write it.
+//! Findings about HA guests: their [verdicts](ha_core::verdict), and a failure to write the manager's status.
 
 use std::{
     collections::BTreeMap,
@@ -8,16 +8,19 @@ use std::{
 
 use ha_core::{
     Sid,
-    manager::Health,
-    resources::RequestedState,
-    status::{MANAGER, State},
+    status::MANAGER,
+    verdict::{Origin, Protection},
 };
 use parking_lot::Mutex;
-use quorate_daemon::findings::{Finding, checked, error};
+use quorate_daemon::findings::{Finding, checked, error, info, warning};
 use quorate_types::Reason;
 use tokio::{sync::watch, time::timeout};
 
-use crate::status::StatusView;
+use crate::{
+    placement,
+    protection::{Report, sentence},
+    status::StatusView,
+};
 
 /// How long the check waits for the mirror, as after a start.
 const MIRROR_WAIT: Duration = Duration::from_secs(2);
@@ -36,15 +39,15 @@ impl Check {
         Arc::new(Self { node, views, blocked_since: Mutex::default() })
     }
 
-    pub(crate) async fn run(self: Arc<Self>) -> Vec<Finding> {
+    pub(crate) async fn run(self: Arc<Self>, placement: placement::Service) -> Vec<Finding> {
         let mut views = self.views.clone();
         let _ = timeout(MIRROR_WAIT, views.wait_for(|view| view.snapshot.is_current)).await;
-        let view = views.borrow().clone();
-        checked(&self.node, "ha-guests", self.evaluate(&view, Instant::now()))
+        let report = placement.report().await;
+        checked(&self.node, "ha-guests", self.evaluate(&report, Instant::now()))
     }
 
-    fn evaluate(&self, view: &StatusView, now: Instant) -> Result<Vec<Finding>, &'static str> {
-        let files = &view.snapshot.files;
+    fn evaluate(&self, report: &Report, now: Instant) -> Result<Vec<Finding>, &'static str> {
+        let (view, files) = (&report.view, &report.snapshot.files);
         if !view.snapshot.is_current {
             return Err("had cannot read the config store");
         }
@@ -60,72 +63,46 @@ impl Check {
             findings.push(error(Reason::HaGuestBlocked, "", &format!("file:{MANAGER}"), reason, remedy));
         }
         let before = std::mem::take(&mut *blocked_since);
-        for (&sid, resource) in files.resources() {
-            let object = format!("guest:{}", sid.vmid());
-            if let Some(service) =
-                files.manager().service_status.get(&sid).filter(|it| it.state == State::Error)
-            {
-                let reason = format!("{sid} is in the error state on {}: {}", service.node, service.reason);
-                let remedy = format!(
-                    "run 'ha-manager set {sid} --state disabled' and remove the cause; once the guest has left the error state, run 'ha-manager set {sid} --state started'"
-                );
-                findings.push(error(Reason::HaGuestError, "", &object, reason, &remedy));
-            } else if resource.wanted == RequestedState::Started
-                && let Some((reason, remedy)) = obstacle(view, sid)
-            {
-                let since = before.get(&sid).copied().unwrap_or(now);
-                blocked_since.insert(sid, since);
-                if now - since >= GRACE {
-                    findings.push(error(Reason::HaGuestBlocked, "", &object, reason, &remedy));
+        for (&sid, verdict) in &report.verdicts {
+            let (level, id): (fn(_, &str, &str, String, &str) -> _, _) = match verdict.protection {
+                Protection::Error => (error, Reason::HaGuestError),
+                Protection::Blocked => {
+                    let since = before.get(&sid).copied().unwrap_or(now);
+                    blocked_since.insert(sid, since);
+                    if now - since < GRACE {
+                        continue;
+                    }
+                    (error, Reason::HaGuestBlocked)
                 }
-            }
+                Protection::Unprotected(Origin::Guest) => (warning, Reason::GuestUnprotected),
+                Protection::Unprotected(Origin::Request) => (info, Reason::GuestUnprotected),
+                // clusterd reports a cause that affects all guests once.
+                Protection::Unprotected(Origin::Cluster)
+                | Protection::Protected
+                | Protection::Pending
+                | Protection::Recovering
+                | Protection::Stopped
+                | Protection::Ignored
+                | Protection::Unknown => continue,
+            };
+            findings.push(level(
+                id,
+                "",
+                &format!("guest:{}", sid.vmid()),
+                sentence(sid, verdict),
+                &verdict.remedy,
+            ));
         }
         Ok(findings)
     }
 }
 
-/// Why HA does not start or recover a guest, and the remedy. The wait for a lease to expire is no obstacle.
-fn obstacle(view: &StatusView, sid: Sid) -> Option<(String, String)> {
-    let files = &view.snapshot.files;
-    if files.owner(sid).is_none() {
-        let remedy = format!("restore the guest, or run 'ha-manager remove {sid}'");
-        return Some((format!("HA cannot start {sid}: the guest does not exist"), remedy));
-    }
-    let service = files.manager().service_status.get(&sid)?;
-    let (node, cause) = (&service.node, &service.reason);
-    let unrecovered = |remedy: &str| {
-        Some((
-            format!("HA cannot recover {sid} from {node}: {cause}"),
-            format!("bring {node} back, or {remedy}"),
-        ))
-    };
-    let unstarted = |cause: &str| {
-        let remedy = format!(
-            "remove the cause; if the guest should stay off, run 'ha-manager set {sid} --state stopped'"
-        );
-        Some((format!("HA has not started {sid}: {cause}"), remedy))
-    };
-    let needs_operator = matches!(view.health.get(node), Some(Health::Fenced | Health::Contested))
-        || !view.cluster.nodes.contains(node);
-    match service.state {
-        State::Recovery => unrecovered("remove the cause on another node"),
-        State::Fence
-            if needs_operator && !files.agent(node).is_some_and(|(agent, _)| agent.is_unfenced(sid)) =>
-        {
-            unrecovered("power it off and confirm that as 'ha-manager status' describes")
-        }
-        State::Stopped if !cause.is_empty() => unstarted(cause),
-        State::Started => unstarted(files.agent(node)?.0.waiting.get(&service.uid)?),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use ha_core::{File, resources};
+    use ha_core::{File, manager::Health, resources};
 
     use super::*;
-    use crate::mirror::Snapshot;
+    use crate::{mirror::Snapshot, protection::Assessor};
 
     fn view(wanted: &str, state: &str, health: Health) -> StatusView {
         let service = serde_json::json!({ "node": "hp2", "state": state, "uid": "1", "reason": "why" });
@@ -142,8 +119,32 @@ mod tests {
         }
         let health = [("hp2".to_owned(), health)].into();
         let mut view = StatusView { snapshot: Arc::new(snapshot), health, ..StatusView::default() };
-        Arc::make_mut(&mut view.cluster).nodes.insert("hp2".to_owned());
+        let cluster = Arc::make_mut(&mut view.cluster);
+        cluster.quorate = true;
+        cluster.nodes.insert("hp2".to_owned());
+        cluster.members.extend((state == "started").then(|| "hp2".to_owned()));
         view
+    }
+
+    fn report(view: &StatusView) -> Report {
+        Assessor::new(watch::channel(view.clone()).1).report(Arc::default())
+    }
+
+    #[test]
+    fn doctor_and_the_capacity_show_the_verdict_with_the_time_at_which_it_was_first_seen() {
+        let view = view("started", "started", Health::Online);
+        let views = watch::channel(view.clone()).1;
+        let (assessor, check) = (Assessor::new(views.clone()), Check::new("hp1".to_owned(), views));
+        let unplaced = Arc::new(BTreeMap::from([(100, "why".to_owned())]));
+        assessor.assess(view.clone(), unplaced.clone(), 60);
+        let report = assessor.assess(view, unplaced, 120);
+
+        let findings = check.evaluate(&report, Instant::now()).unwrap();
+        let [Finding { id, reason, way_out, .. }] = &findings[..] else { panic!("{findings:?}") };
+        assert_eq!(id, "GUEST_UNPROTECTED");
+        assert_eq!(reason, "vm:100 is unprotected since 1970-01-01T00:01:00Z: it fits on no other node: why");
+        assert_eq!(report.warnings("hp2"), [format!("{reason}; {way_out}")]);
+        assert!(report.warnings("hp1").is_empty());
     }
 
     #[test]
@@ -159,7 +160,7 @@ mod tests {
         ] {
             let (view, now) = (view(wanted, state, health), Instant::now());
             let check = Check::new("hp1".to_owned(), watch::channel(view.clone()).1);
-            let counts = [now, now + GRACE].map(|time| check.evaluate(&view, time).unwrap().len());
+            let counts = [now, now + GRACE].map(|time| check.evaluate(&report(&view), time).unwrap().len());
             assert_eq!(counts, expected, "{wanted}, {state}, {health:?}");
         }
     }
@@ -170,7 +171,7 @@ mod tests {
         let view =
             StatusView { size_error: Some(cause.to_owned()), ..view("started", "started", Health::Online) };
         let check = Check::new("hp1".to_owned(), watch::channel(view.clone()).1);
-        let findings = check.evaluate(&view, Instant::now()).unwrap();
+        let findings = check.evaluate(&report(&view), Instant::now()).unwrap();
         assert_eq!(findings.len(), 1);
         assert_eq!(findings[0].object, "file:ha/manager_status");
         assert!(findings[0].reason.ends_with(cause));

@@ -160,8 +160,9 @@ pub(crate) fn settings(section: &Section) -> Vec<api::Setting> {
 #[tonic::async_trait]
 impl HaService for Service {
     async fn get_status(&self, _: Request<api::GetStatusRequest>) -> Reply<api::GetStatusResponse> {
+        let report = self.placement.report().await;
         let lease_has_expired = self.lease.read().unwrap_or_default().left(since_boot()).is_zero();
-        Ok(Response::new(self.views.borrow().to_response(&self.processes.borrow(), lease_has_expired)))
+        Ok(Response::new(report.view.to_response(&report, &self.processes.borrow(), lease_has_expired)))
     }
 
     async fn disarm(&self, request: Request<api::DisarmRequest>) -> Reply<api::DisarmResponse> {

@@ -23,7 +23,8 @@
 //! | `shutdown.rs` | the shutdown policy |
 //! | `grpc.rs`, `edit.rs`, `status.rs` | the API: configuration changes and status |
 //! | `maintenance/` | maintenance, evacuation and rebalancing: runs the mover, and serves its API |
-//! | `findings.rs` | guests that HA cannot start or recover, for `pvecm doctor` |
+//! | `protection.rs` | the inputs of the verdict on each guest, which all of these show |
+//! | `findings.rs` | guests that HA does not protect, or cannot start or recover, for `pvecm doctor` |
 //! | `tasks.rs` | requests as tasks; the user behind an action |
 //! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
 
@@ -44,6 +45,7 @@ mod model;
 mod placement;
 mod planner;
 mod processes;
+mod protection;
 mod replicas;
 mod rules;
 mod shutdown;
@@ -102,10 +104,11 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let (agent_change_sender, agent_changes) = watch::channel(());
     let models =
         model::Models::new(name.clone(), store.clone(), snapshots.clone(), mirrored, clusters.clone());
-    let placement = placement::Service::new(&root, models.clone());
+    let placement = placement::Service::new(&root, models.clone(), protection::Assessor::new(views.clone()));
     let server = Server::new(&daemon).service(PlacementServiceServer::new(placement.clone()));
     let check = findings::Check::new(name.clone(), views.clone());
-    let server = server.findings(move || check.clone().run());
+    let reports = placement.clone();
+    let server = server.findings(move || check.clone().run(reports.clone()));
     let health = server.health();
     let service = grpc::Service {
         store: store.clone(),

@@ -16,6 +16,7 @@ use crate::{
     fencing::{self, Local},
     mirror::Snapshot,
     processes::Processes,
+    protection::{self, Report},
     replicas,
 };
 
@@ -63,7 +64,13 @@ fn node_state(state: Option<&NodeState>) -> &'static str {
 }
 
 impl StatusView {
-    pub(crate) fn to_response(&self, processes: &Processes, lease_has_expired: bool) -> GetStatusResponse {
+    /// `report` has the verdicts for this view.
+    pub(crate) fn to_response(
+        &self,
+        report: &Report,
+        processes: &Processes,
+        lease_has_expired: bool,
+    ) -> GetStatusResponse {
         let (snapshot, cluster) = (&self.snapshot, &self.cluster);
         let manager = snapshot.files.manager();
         let agents = snapshot.files.agents().filter_map(|name| Some((name, snapshot.files.agent(name)?.0)));
@@ -95,7 +102,7 @@ impl StatusView {
             quorate: cluster.quorate,
             master_active: cluster.quorate && cluster.members.contains(&manager.master_node),
             master_time: time(snapshot.files.timestamp(MANAGER)),
-            services: self.services(manager, processes, lease_has_expired),
+            services: self.services(report, processes, lease_has_expired),
             master: manager.master_node.clone(),
             nodes,
             takeover: duration(times::takeover(slowest)),
@@ -132,19 +139,15 @@ impl StatusView {
         self.snapshot.files.disarm().map(|_| warning.to_owned())
     }
 
-    fn services(
-        &self,
-        manager: &ManagerStatus,
-        processes: &Processes,
-        lease_has_expired: bool,
-    ) -> Vec<Service> {
-        let inventory = self.snapshot.inventory.in_cluster(self.cluster.replication);
-        let snapshot = Snapshot { inventory, ..Snapshot::clone(&self.snapshot) };
-        let files = &snapshot.files;
+    fn services(&self, report: &Report, processes: &Processes, lease_has_expired: bool) -> Vec<Service> {
+        let (snapshot, situation) = (&report.snapshot, report.situation());
+        let (files, manager) = (&snapshot.files, snapshot.files.manager());
+        // Both maps have the same keys.
         files
             .resources()
             .iter()
-            .map(|(sid, resource)| {
+            .zip(report.verdicts.values())
+            .map(|((sid, resource), verdict)| {
                 let known = manager.service_status.get(sid).cloned();
                 let service = known.clone().unwrap_or_default();
                 let node = files.owner(*sid).unwrap_or(&service.node).to_owned();
@@ -162,10 +165,11 @@ impl StatusView {
                     wanted: resource.wanted.to_string(),
                     reason: waiting.map_or(service.reason, |cause| format!("waiting: {cause}")),
                     target: service.target.unwrap_or_default(),
+                    protection: Some(protection::message(verdict)),
                     ..Service::default()
                 };
-                fencing::describe(&snapshot, *sid, local, &mut shown);
-                replicas::describe(&snapshot, *sid, |node| self.health.get(node).copied(), &mut shown);
+                fencing::describe(snapshot, *sid, local, &mut shown);
+                replicas::describe(&situation, *sid, verdict, &mut shown);
                 shown
             })
             .collect()

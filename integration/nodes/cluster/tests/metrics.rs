@@ -7,7 +7,8 @@ use cluster_tests::{Lab, cli, metrics::Page, scenarios, wait};
 use playground::Node;
 
 /// Documented, but on a page only while it is so.
-const ONLY_WHEN_IT_HAPPENS: [&str; 1] = ["gateway_removed_node_transmitting"];
+const ONLY_WHEN_IT_HAPPENS: [&str; 2] =
+    ["gateway_removed_node_transmitting", "ha_unprotected_timestamp_seconds"];
 
 async fn page(node: &Node) -> Page {
     wait::until("the page of metrics", async || Page::of(node).await).await

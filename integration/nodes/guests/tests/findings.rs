@@ -190,7 +190,7 @@ async fn long_guests_that_do_not_return_after_a_power_loss_are_reported() {
         "qm create 100 {VM}; qm create 101 {VM} --scsi0 local:0.001; qm create 102 {VM} --onboot 1 --args=-invalid
          mkdir export; ln -s export nas; pvesm add dir nas --path /nas --content images --nodes hp3
          qm create 103 {VM} --onboot 1 --scsi0 nas:0.001
-         ha-manager add vm:100; ha-manager add vm:101
+         ha-manager add vm:100; ha-manager add vm:101 --replica none
          ha-manager rules add node-affinity only --resources vm:100 --nodes hp3 --strict 1"
     );
     sh(node, &script).await;
@@ -208,7 +208,8 @@ async fn long_guests_that_do_not_return_after_a_power_loss_are_reported() {
     node.kill(None).await.expect("the node runs");
     crate::strays::prints(observer, "cfg get ha/manager_status", "no recovery node").await;
     for sid in ["vm:100", "vm:101"] {
-        let blocked = appears(observer, "HA_GUEST_BLOCKED", &format!("cannot recover {sid} from hp3")).await;
+        let blocked = appears(observer, "HA_GUEST_BLOCKED", &format!("{sid} is blocked since")).await;
+        assert!(blocked["reason"].to_string().contains("cannot recover it from hp3"), "{blocked}");
         assert!(blocked["way_out"].to_string().contains("bring hp3 back"), "{blocked}");
     }
     sh(node, "mv export away").await;

@@ -212,8 +212,8 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
     let added = run(first, "ha-manager", &["add", ID]).await;
     assert!(added.ok && added.err.contains("because rootfs has no lock between hosts"), "{added:?}");
     assert!(ha(first, &["config"]).await.starts_with("ct:131\n"));
-    let note = "ct:131: neither fenced nor recovered automatically: a failover could damage its volumes: rootfs is on a \
-        storage with 'image-locking 0'; for automatic failover, set up a watchdog";
+    let note = "a failover could damage its volumes: rootfs is on a storage with 'image-locking 0'; set up a watchdog";
+    status_contains(node, "ct:131 is unprotected since").await;
     status_contains(node, note).await;
     let doctor = cli::pvecm(node, &["doctor", "-o", "json"]).await;
     assert!(doctor.out.contains("WATCHDOG_MISSING"), "{doctor:?}");
@@ -247,7 +247,7 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
     let mut init = protected(first, 0).await;
     let said = run(first, "ha-manager", &["status"]).await;
     assert!(
-        said.ok && !said.err.contains("killed instead") && !said.err.contains("neither fenced"),
+        said.ok && !said.err.contains("killed instead") && !said.err.contains("is unprotected"),
         "{said:?}"
     );
     let doctor = cli::pvecm(node, &["doctor", "-o", "json"]).await;

@@ -72,10 +72,32 @@ async fn outlives_lease(node: &Node) {
 async fn protect(node: &Node) -> i32 {
     create(node, "100", &["--startup", "down=1"]).await;
     done(node, &["start", "100"]).await;
-    ha(node, &["add", "100"]).await;
+    ha(node, &["add", "100", "--replica", "none"]).await;
     shows(node, &[&format!("vm:100 ({}, started)", node.name())]).await;
     prints(node, &format!("cfg get nodes/{}/lrm_status", node.name()), "[\"vm:100\"]").await;
     pid(node, "100").await
+}
+
+/// Checks that the commands and the REST API agree that VM 100 is unprotected, and VM 101 is protected.
+async fn all_show_one_verdict(node: &Node) {
+    shows(node, &["protection vm:100 (unprotected)", "protection vm:101 (protected)"]).await;
+    let entries =
+        run_ok(node, "pvesh", &["get", "/cluster/ha/status/current", "--output-format", "json"]).await;
+    let entries: Vec<serde_json::Value> = serde_json::from_str(&entries).expect("JSON");
+    let entry = entries.iter().find(|entry| entry["sid"] == "vm:100").expect("it is listed");
+    assert!(entry["protection"] == "unprotected" && entry["protection_since"].is_i64(), "{entry}");
+    let [reason, remedy] =
+        ["protection_reason", "protection_remedy"].map(|key| entry[key].as_str().expect("a text"));
+    for (program, line) in [("ha-manager", "status"), ("pvecm", "capacity"), ("pvecm", "doctor -o json")] {
+        wait::until(&format!("'{program} {line}' shows the verdict"), async || {
+            let said = run(node, program, &line.split(' ').collect::<Vec<_>>()).await;
+            let text = said.out + &said.err;
+            let has_it =
+                ["vm:100 is unprotected since", reason, remedy].iter().all(|part| text.contains(part));
+            if has_it && !text.contains("vm:101 is unprotected") { Ok(()) } else { Err(text) }
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,11 +111,13 @@ async fn a_guest_with_a_local_disk_runs_without_quorum_while_its_neighbor_is_tak
     qm_line(node, &format!("create 101 {SMALL}")).await;
     ha(node, &["add", "101"]).await;
     status_is(node, "101", "running").await;
-    shows(other, &["vm:100: neither fenced nor recovered automatically", "local storage 'local'"]).await;
+    shows(other, &["vm:100 is unprotected since", "local storage 'local'"]).await;
+    all_show_one_verdict(other).await;
 
     stop(node, "membershipd").await;
     shows(node, &["vm:100 (hp3, started)", "vm:101 (hp3, suspended)"]).await;
     shows(other, &["vm:100 (hp3, fence)", "is exempt from fencing", "--node-is-off hp3", ", started)"]).await;
+    shows(other, &["protection vm:100 (blocked)", "HA cannot recover it from hp3", "bring hp3 back"]).await;
     outlives_lease(node).await;
 
     restart(node);
@@ -429,7 +453,7 @@ async fn a_vm_is_exempt_while_a_shared_directory_has_no_locks_between_hosts() {
     let (_view, volume) = unlocked_volume(node).await;
     done(node, &["set", "100", "--virtio1", volume]).await;
     assert_eq!(lease(node).exempt.len(), 1);
-    shows(other, &["vm:100: neither fenced nor recovered automatically", CAUSE, "set up a watchdog"]).await;
+    shows(other, &["vm:100 is unprotected since", CAUSE, "set up a watchdog"]).await;
 
     // The target's lease exempts it before it has a QEMU.
     let migrate = ha(other, &["migrate", "100", "hp1"]);
@@ -561,7 +585,7 @@ async fn a_vm_that_started_without_image_locks_is_exempt_once_its_storage_requir
     assert!(is_covered().await.is_ok());
 
     run_ok(node, "pvesm", &["set", "local", "--image-locking", "1"]).await;
-    shows(node, &["vm:100: neither fenced nor recovered automatically", "was opened without a lock"]).await;
+    shows(node, &["vm:100 is unprotected since", "was opened without a lock"]).await;
     assert_eq!(pid(node, "100").await, qemu);
 
     for (command, state) in [("stop", "stopped"), ("start", "running")] {

@@ -33,6 +33,7 @@
 //! | `model/` | the placement engine's view of the cluster, from files and the nodes' reports |
 //! | `heartbeat.rs` | recognizes and writes a status file in which only the timestamp changes |
 //! | `shutdown.rs` | the shutdown policy |
+//! | `verdict.rs` | whether each guest is protected, and otherwise why not |
 //! | `times.rs` | all timeouts and their relations |
 //!
 //! The file formats are in `quorate_formats::ha`. States, files and commands follow Proxmox VE's `ha-manager`; leases and
@@ -46,6 +47,7 @@ pub mod model;
 pub mod mover;
 pub mod shutdown;
 pub mod times;
+pub mod verdict;
 
 pub use agent::Agent;
 pub use files::{Edit, File, Files};

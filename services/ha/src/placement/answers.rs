@@ -83,10 +83,11 @@ pub(super) fn drain(model: &Cluster, request: &api::PlanDrainRequest) -> Result<
     Ok(convert::plan(model, &planner.place(&vmids, Mode::Run, &request.targets)))
 }
 
+/// Also returns why each guest has no place in the plan of its own node, by VMID.
 pub(super) fn capacity(
     model: &Cluster,
     request: &api::GetCapacityRequest,
-) -> Result<api::GetCapacityResponse> {
+) -> Result<(api::GetCapacityResponse, BTreeMap<u32, String>)> {
     if !request.node.is_empty() {
         check_node(model, &request.node)?;
     }
@@ -100,7 +101,7 @@ pub(super) fn capacity(
     let (planner, mut explained) = (Planner::new(model), convert::EXPLAINED_MAX);
     let has_ha_guests = model.guests.values().any(|guest| guest.is_ha && guest.is_active);
     let mut response = api::GetCapacityResponse { sufficient: true, ..Default::default() };
-    response.warnings = crate::replicas::warnings(model, &request.node);
+    let mut unplaced = BTreeMap::new();
     for (name, node) in &model.nodes {
         if has_ha_guests && node.state == NodeState::Available && node.memory.is_none() {
             response.warnings.push(format!(
@@ -112,6 +113,11 @@ pub(super) fn capacity(
         }
         let plan = if has_ha_guests { planner.failover(name) } else { Plan::default() };
         response.sufficient &= plan.is_complete();
+        let own = plan
+            .unplaced
+            .iter()
+            .filter(|it| model.guests.get(&it.vmid).is_some_and(|guest| guest.node == *name));
+        unplaced.extend(own.map(|it| (it.vmid, convert::why_nowhere(model, it))));
         response.nodes.push(api::NodeCapacity {
             node: name.clone(),
             online: node.state != NodeState::Offline,
@@ -126,7 +132,7 @@ pub(super) fn capacity(
         });
         explained = explained.saturating_sub(plan.unplaced.len());
     }
-    Ok(response)
+    Ok((response, unplaced))
 }
 
 /// Records that none of a node's HA guests is recovered, because the other nodes would have no quorum.
@@ -204,7 +210,7 @@ mod tests {
 
     #[test]
     fn without_quorum_no_guest_has_a_place() {
-        let mut answer =
+        let (mut answer, _) =
             capacity(&model(&[(100, "a", 60, true)]), &api::GetCapacityRequest::default()).unwrap();
         lose_quorum(&mut answer, "b", "1 of 2".to_owned());
         assert!(
@@ -220,10 +226,11 @@ mod tests {
     #[test]
     fn an_explanation_agrees_with_the_plan_of_the_whole_node() {
         let model = model(&[(100, "a", 60, true), (101, "a", 50, true)]);
-        let answer = capacity(&model, &api::GetCapacityRequest::default()).unwrap();
+        let (answer, unplaced) = capacity(&model, &api::GetCapacityRequest::default()).unwrap();
         let plan = answer.nodes[0].plan.as_ref().unwrap();
         assert_eq!((answer.sufficient, plan.moves.len(), answer.nodes[1].ha_guests), (false, 1, 0));
         assert!(plan.unplaced[0].reason.starts_with("b: it has "), "{plan:?}");
+        assert_eq!(Vec::from_iter(unplaced.values()), [&plan.unplaced[0].reason]);
 
         let chosen = |guest: Option<&api::PlacementGuest>, scenario: Scenario, as_it_is| {
             let request =

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `answers.rs` | the answers for a given model, without I/O |
 //! | `convert.rs` | the engine's plans and explanations as API messages |
-//! | `monitor.rs` | the failover capacity as metrics |
+//! | `monitor.rs` | the failover capacity and the guests' verdicts as metrics |
 //! | `quorum.rs` | the effect of a node's loss on the quorum |
 
 mod answers;
@@ -12,7 +12,7 @@ pub(crate) mod convert;
 mod monitor;
 mod quorum;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use ha_core::{File, Sid, model::awaits_restart};
 use quorate_daemon::{
@@ -35,6 +35,7 @@ pub(crate) use self::monitor::CapacityMetrics;
 use crate::{
     error::{Reply, Result},
     model::{Models, View},
+    protection::{Assessor, Report},
     store::Store,
 };
 
@@ -43,6 +44,11 @@ const SUMMARY_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// After this multiple of its duration, a summary is computed again for any new measurement: at most 0.1% of the time.
 const SUMMARY_COST_FACTOR: u32 = 1000;
+
+/// A report computes the failover plans again only if they last took less than this. Otherwise it uses those of the metrics.
+const REPORT_COST_MAX: Duration = Duration::from_millis(200);
+/// How long it waits for them.
+const REPORT_WAIT: Duration = Duration::from_secs(2);
 
 /// Limits the plans that are computed at a time, so that requests cannot starve the lease's renewal.
 static PLANNING: Semaphore = Semaphore::const_new(2);
@@ -53,6 +59,18 @@ pub(crate) struct Service {
     models: Models,
     quorumd: DaemonChannel,
     summary: Arc<Mutex<Option<Summary>>>,
+    /// It is apart from the summary, which is locked during a computation.
+    unplaced: Arc<parking_lot::Mutex<Unplaced>>,
+    assessor: Assessor,
+}
+
+/// The guests without a place in the last summary.
+#[derive(Default)]
+struct Unplaced {
+    /// By VMID.
+    causes: Arc<BTreeMap<u32, String>>,
+    /// How long that summary took.
+    cost: Duration,
 }
 
 /// The last capacity without plans, and its inputs.
@@ -106,8 +124,23 @@ impl Summary {
 }
 
 impl Service {
-    pub(crate) fn new(root: &Root, models: Models) -> Self {
-        Self { models, quorumd: daemon_channel(root, "quorumd"), summary: Arc::default() }
+    pub(crate) fn new(root: &Root, models: Models, assessor: Assessor) -> Self {
+        let quorumd = daemon_channel(root, "quorumd");
+        Self { models, quorumd, summary: Arc::default(), unplaced: Arc::default(), assessor }
+    }
+
+    /// The verdicts on all HA guests. It works without quorum, and waits for no other daemon.
+    pub(crate) async fn report(&self) -> Report {
+        let (view, is_cheap) = (self.models.view(), self.unplaced.lock().cost < REPORT_COST_MAX);
+        if is_cheap
+            && view.cluster.quorate
+            && view.snapshot.is_current
+            && !view.snapshot.files.resources().is_empty()
+        {
+            let _ = tokio::time::timeout(REPORT_WAIT, self.summary(view, monitor::AGE_MAX)).await;
+        }
+        let unplaced = self.unplaced.lock().causes.clone();
+        self.assessor.report(unplaced)
     }
 
     /// The capacity of all nodes without the plans. It is computed again only after a change or at this age.
@@ -122,8 +155,9 @@ impl Service {
         let (inputs, request) =
             (view.clone(), api::GetCapacityRequest { summary_only: true, ..Default::default() });
         let started = Instant::now();
-        let response =
+        let (response, causes) =
             compute(move || answers::capacity(&failover_model(&inputs, &request), &request)).await?;
+        *self.unplaced.lock() = Unplaced { causes: Arc::new(causes), cost: started.elapsed() };
         *last =
             Some(Summary { view, time: Instant::now(), cost: started.elapsed(), response: response.clone() });
         Ok(response)
@@ -220,12 +254,14 @@ impl PlacementService for Service {
             self.models.fresh().await?
         };
         let required = view.inputs.inventory.datacenter().requires_failover_capacity();
+        let node = request.node.clone();
         let mut response = if is_summary {
             let age_max = if request.cached { monitor::AGE_MAX } else { SUMMARY_AGE_MAX };
             self.summary(view, age_max).await?
         } else {
-            compute(move || answers::capacity(&failover_model(&view, &request), &request)).await?
+            compute(move || answers::capacity(&failover_model(&view, &request), &request)).await?.0
         };
+        response.warnings.extend(self.report().await.warnings(&node));
         self.count_quorum(&mut response).await;
         Ok(Response::new(api::GetCapacityResponse { required, ..response }))
     }

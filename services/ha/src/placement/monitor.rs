@@ -1,7 +1,14 @@
-//! The failover capacity as metrics.
+//! The failover capacity and the guests' verdicts as metrics.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, HashSet},
+    time::Duration,
+};
 
+use ha_core::{
+    Sid,
+    verdict::{Protection, Verdict},
+};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{family::Family, gauge::Gauge},
@@ -22,18 +29,36 @@ struct NodeLabel {
     failed_node: String,
 }
 
-/// Metrics with the prefix `ha_failover_`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ProtectionLabel {
+    protection: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct GuestLabels {
+    sid: String,
+    protection: &'static str,
+}
+
+/// Metrics with the prefix `ha_`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CapacityMetrics {
     sufficient: Gauge,
     unplaced: Family<NodeLabel, Gauge>,
+    guests: Family<ProtectionLabel, Gauge>,
+    unprotected_since: Family<GuestLabels, Gauge>,
 }
 
 impl CapacityMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let new = Self::default();
         new.sufficient.set(1);
-        let registry = registry.sub_registry_with_prefix("ha_failover");
+        new.set_verdicts(&BTreeMap::new(), &mut Vec::new());
+        let registry = registry.sub_registry_with_prefix("ha");
+        registry.register("guests", "HA guests in the cluster, by their verdict", new.guests.clone());
+        let since = "Since when an HA guest that is to run has not been protected; absent while it is";
+        registry.register("unprotected_timestamp_seconds", since, new.unprotected_since.clone());
+        let registry = registry.sub_registry_with_prefix("failover");
         let sufficient = "1 if every HA guest finds a place whichever node fails";
         registry.register("capacity_sufficient", sufficient, new.sufficient.clone());
         let unplaced = "HA guests that would fit on no other node if this node failed";
@@ -41,9 +66,30 @@ impl CapacityMetrics {
         new
     }
 
+    /// `shown` has the series of the last call. They are replaced one by one, so that a scrape misses none.
+    fn set_verdicts(&self, verdicts: &BTreeMap<Sid, Verdict>, shown: &mut Vec<GuestLabels>) {
+        for protection in Protection::WORDS {
+            let count = verdicts.values().filter(|verdict| verdict.protection.word() == protection).count();
+            self.guests
+                .get_or_create(&ProtectionLabel { protection })
+                .set(count.try_into().unwrap_or(i64::MAX));
+        }
+        let mut gone: HashSet<GuestLabels> = shown.drain(..).collect();
+        for (sid, verdict) in verdicts {
+            let Some(since) = verdict.since else { continue };
+            let labels = GuestLabels { sid: sid.to_string(), protection: verdict.protection.word() };
+            self.unprotected_since.get_or_create(&labels).set(since.try_into().unwrap_or(i64::MAX));
+            gone.remove(&labels);
+            shown.push(labels);
+        }
+        for labels in &gone {
+            self.unprotected_since.remove(labels);
+        }
+    }
+
     /// Updates the metrics until shutdown.
     pub(crate) async fn run(self, service: Service, shutdown: CancellationToken) {
-        let mut labels: Vec<NodeLabel> = Vec::new();
+        let (mut labels, mut guests): (Vec<NodeLabel>, _) = Default::default();
         while shutdown.run_until_cancelled(tick(INTERVAL)).await.is_some() {
             let view = service.models.view();
             // A partition without quorum recovers nothing, but its view says nothing about the rest of the cluster.
@@ -62,6 +108,7 @@ impl CapacityMetrics {
                 continue;
             };
             self.sufficient.set(is_sufficient.into());
+            self.set_verdicts(&service.report().await.verdicts, &mut guests);
             let gone = std::mem::take(&mut labels);
             for (failed_node, count) in counts {
                 let label = NodeLabel { failed_node };

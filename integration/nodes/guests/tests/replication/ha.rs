@@ -44,7 +44,9 @@ async fn planned_work_uses_the_replica_and_an_operator_can_promote_it() {
     })
     .await;
     let capacity = run(three, "pvecm", &["capacity"]).await;
-    assert!(!capacity.ok && capacity.err.contains("guest 100 is unprotected since"), "{capacity:?}");
+    assert!(!capacity.ok && capacity.err.contains("vm:100 is unprotected since"), "{capacity:?}");
+    let jobs = run(three, "pvesr", &["status", "--guest", "100"]).await;
+    assert!(jobs.out.contains("UNPROTECTED since") && jobs.out.contains("; bring hp1 back"), "{jobs:?}");
     assert_eq!(pid(two, "100").await, qemu);
 
     one.start().await.expect("it boots");
@@ -63,11 +65,11 @@ async fn planned_work_uses_the_replica_and_an_operator_can_promote_it() {
     counted(two, "100", 5).await;
 
     cli::done(three, &["delnode", one.name()]).await;
-    wait::until("the job is deleted", async || {
-        let jobs = run(two, "pvesr", &["list"]).await;
-        if jobs.ok && !jobs.out.contains("100-0") { Ok(()) } else { Err(format!("{jobs:?}")) }
-    })
-    .await;
+    let jobs = cli::done(three, &["cfg", "get", "replication.cfg"]).await;
+    assert!(
+        jobs.contains("100-0") && !jobs.contains("remove_job"),
+        "the job stays, so that it can heal: {jobs}"
+    );
     counted(two, "100", 5).await;
 }
 

@@ -358,7 +358,7 @@ impl Walk<'_> {
 
     /// Whether VM 100 runs again after the loss of its node.
     fn fail_over(&self) -> bool {
-        self.cluster.on(1, "ha-manager add vm:100");
+        self.cluster.on(1, "ha-manager add vm:100 --replica none");
         let guard =
             |node: u8| self.cluster.directory.join(format!("hp{node}/run/quorate/guests/100/guard.pid"));
         eventually("the other nodes know that HA guards the VM", || {
@@ -375,7 +375,7 @@ impl Walk<'_> {
             let needs_watchdog = |expected: bool| {
                 eventually("the status shows whether the VM needs a watchdog", || {
                     let status = self.cluster.try_on(2, "ha-manager status 2>&1")?;
-                    let cause = if expected { "scsi0 has no lock between hosts" } else { "neither fenced" };
+                    let cause = if expected { "scsi0 has no lock between hosts" } else { "is unprotected" };
                     if status.contains(cause) == expected { Ok(()) } else { Err(status) }
                 });
             };

@@ -6,7 +6,10 @@ use guest_core::schedule::next_after;
 use guestd_registry::Registry;
 use jiff::{Timestamp, tz::TimeZone};
 use quorate_daemon::findings::{Finding, error, info, warning};
-use quorate_formats::replication::{Job, Mode, sync::Cause};
+use quorate_formats::{
+    ha::resources::RequestedState,
+    replication::{Job, Mode, sync::Cause},
+};
 use quorate_proto::guest::v1::{ReplicationJob, ReplicationState};
 use quorate_types::Reason;
 
@@ -31,11 +34,17 @@ pub async fn check(replication: &Replication) -> Result<Vec<Finding>> {
             if job.mode == Mode::Sync && job.is_active() && status.problem.is_empty() {
                 status.problem = eligibility::start_obstacle(registry, job.id.vmid).await.unwrap_or_default();
             }
-            let found = of_job(job, &status, registry.is_running(job.id.vmid), now);
+            let mut found = of_job(job, &status, registry.is_running(job.id.vmid), now);
             if found.is_none() && job.mode == Mode::Sync && job.is_active() {
-                findings.extend(lacks_votes(registry, job, &status).await);
+                found = lacks_votes(registry, job, &status).await;
             }
-            findings.extend(found);
+            // had has the verdict on a guest that it is to run.
+            let is_verdict = found.as_ref().is_some_and(|it| it.id == Reason::GuestUnprotected.as_str());
+            if !is_verdict
+                || replication.fencing.requested_state(job.id.vmid).await? != Some(RequestedState::Started)
+            {
+                findings.extend(found);
+            }
         }
         own.extend((!status.source.is_empty()).then_some(status));
     }

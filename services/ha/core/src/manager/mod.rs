@@ -27,7 +27,7 @@ use placement::Need;
 use quorate_formats::ha::Disarm;
 use quorate_types::Vmid;
 pub use request::{MoveRequest, Rejection};
-pub(crate) use service::MIGRATION_TO;
+pub(crate) use service::{AWAITS_EXPIRY, AWAITS_TURN, MIGRATION_TO, recovery_command};
 
 use crate::{
     files::{Edit, Files},

@@ -20,6 +20,10 @@ use crate::{
 
 /// Begins the reason of a guest whose migration has failed.
 pub(crate) const MIGRATION_TO: &str = "migration to ";
+/// Ends the reason of a guest that is recovered once its node is fenced.
+pub(crate) const AWAITS_EXPIRY: &str = "waiting for that node's lease to expire";
+/// The reason of a guest for which a transaction had no room.
+pub(crate) const AWAITS_TURN: &str = "waiting for other guests to be moved first";
 /// Replaces [`MIGRATION_BACKOFF`] if the migration of a container has failed after its shutdown. It doubles each time, up to 21 hours.
 pub(super) const SHUTDOWN_BACKOFF: Duration = Duration::from_secs(300);
 const DOUBLINGS_MAX: u32 = 8;
@@ -27,7 +31,7 @@ const DOUBLINGS_MAX: u32 = 8;
 const CONFIG_BYTES_MAX: usize = 2 << 20;
 
 /// The command with which an operator confirms that a guest's node is off.
-fn recovery_command(sid: Sid, node: &str) -> String {
+pub(crate) fn recovery_command(sid: Sid, node: &str) -> String {
     format!("{} start {} --node-is-off {node}", if sid.is_container() { "pct" } else { "qm" }, sid.vmid())
 }
 
@@ -279,9 +283,7 @@ impl Round<'_> {
                 Health::Fenced if !is_deferred => {
                     self.awaits_owner(sid, &node).unwrap_or_else(|| self.unfenced(sid, &node))
                 }
-                _ => format!(
-                    "the guest may still be running on '{node}'; waiting for that node's lease to expire"
-                ),
+                _ => format!("the guest may still be running on '{node}'; {AWAITS_EXPIRY}"),
             };
             return;
         }
@@ -384,7 +386,7 @@ impl Round<'_> {
             > EDITS_MAX
             || (self.config_bytes > 0 && self.config_bytes + text.len() > CONFIG_BYTES_MAX);
         if is_full {
-            "waiting for other guests to be moved first".clone_into(&mut service.reason);
+            AWAITS_TURN.clone_into(&mut service.reason);
             return;
         }
         self.config_bytes += text.len();

@@ -8,7 +8,7 @@ use quorate_formats::{
     guest::{Lease, VmConfig, references},
     migration::{Record, State},
     paths::{DATACENTER_CFG, GuestPath, STORAGE_CFG},
-    replication::{Selection, promotion::Cluster, sync},
+    replication::{Job, Selection, promotion::Cluster, sync},
     storage::{Protection, StorageConfig},
 };
 use quorate_types::GuestKind;
@@ -242,6 +242,16 @@ impl Inventory {
     #[must_use]
     pub fn replicas(&self, vmid: u32) -> Option<Replicas> {
         Some(self.replication.replicas(&self.replicated(vmid)?))
+    }
+
+    /// Whether a guest's start needs a local volume.
+    pub(crate) fn has_local_disk(&self, vmid: u32) -> bool {
+        self.configs.get(&vmid).is_some_and(|config| self.local_disks(config).next().is_some())
+    }
+
+    /// The valid replication jobs of a guest.
+    pub(crate) fn replication_jobs(&self, vmid: u32) -> &[Job] {
+        self.replication.jobs(vmid)
     }
 
     /// The valid record of a guest's synchronous job.

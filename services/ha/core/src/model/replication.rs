@@ -101,7 +101,7 @@ impl Replication {
             .map(|it| &**it)
     }
 
-    fn jobs(&self, vmid: u32) -> &[Job] {
+    pub(super) fn jobs(&self, vmid: u32) -> &[Job] {
         self.jobs.get(&vmid).map_or(&[][..], Vec::as_slice)
     }
 

@@ -265,12 +265,17 @@ async fn current(c: Context) -> Result<Value> {
             "timestamp": time.map(|time| time.seconds),
         })
     }));
-    entries.extend(status.services.iter().map(|api::Service { sid, node, state, wanted, .. }| {
+    entries.extend(status.services.iter().map(|api::Service { sid, node, state, wanted, protection, .. }| {
         // The manager treats a disabled resource as a stopped one.
         let shown = if wanted == "disabled" && state == "stopped" { wanted } else { state };
+        let verdict = protection.as_ref();
         json!({
             "id": format!("service:{sid}"), "type": "service", "sid": sid, "node": node, "state": shown,
             "crm_state": state, "request_state": wanted, "status": format!("{sid} ({node}, {shown})"),
+            "protection": verdict.map(|it| it.state().as_str_name().trim_start_matches("STATE_").to_ascii_lowercase()),
+            "protection_since": verdict.and_then(|it| it.since).map(|time| time.seconds),
+            "protection_reason": verdict.map(|it| &it.reason).filter(|text| !text.is_empty()),
+            "protection_remedy": verdict.map(|it| &it.remedy).filter(|text| !text.is_empty()),
         })
     }));
     if !status.resource_mode.is_empty() {
