@@ -7,6 +7,7 @@
 //! | `pending.rs` | the active and the pending file |
 //! | `kernel.rs`, `managers.rs` | the host's links and routes; the program that configures them |
 //! | `needs.rs` | the network requirements of the cluster and the guests |
+//! | `nics.rs` | the finding about a NIC that the host lacks |
 //! | `risks.rs` | the guests whose writes a trial endangers, and the caller's acceptance |
 //! | `running.rs`, `effects.rs` | the running guests; the traffic that a change can interrupt |
 //! | `shares.rs`, `mounts.rs`, `devices.rs` | the guests' storage; the mounts; the network block devices |
@@ -28,6 +29,7 @@ mod lease;
 mod managers;
 mod mounts;
 mod needs;
+mod nics;
 mod outage;
 mod pending;
 mod probes;
@@ -45,7 +47,7 @@ use clusterd_base::{NodeAccess, error::Result, procedure::Runner};
 use quorate_daemon::{Daemon, Root};
 
 use self::error::not_ready;
-pub use self::needs::migration_network;
+pub use self::{needs::migration_network, nics::missing_nics};
 
 /// Implements `NetworkService`. Cheap to clone.
 #[derive(Clone)]

@@ -21,6 +21,7 @@ pub(crate) fn monitor(node: &Arc<LocalNode>, acme: Acme, metrics: &Metrics) -> M
         "certificates",
         on(node, async |node| clusterd_certificates::findings(&node, maintenance::fault(&node, false)).await),
     );
+    monitor.add_node_check("nics", on(node, async |node| clusterd_network::missing_nics(&node).await));
     monitor.add_node_check("acme", move || acme.clone().findings());
     monitor.add_cluster_check("override", on(node, async |node| overrides::findings(&node).await));
     monitor.add_cluster_check("rolling-update", on(node, async |node| updates::findings(&node).await));

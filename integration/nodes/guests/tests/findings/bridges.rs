@@ -1,4 +1,4 @@
-//! The findings of bridges, VLANs and MTUs that differ between nodes.
+//! The findings of bridges, VLANs and MTUs that differ between nodes, and of a missing NIC.
 
 use cluster_tests::{
     Lab,
@@ -33,6 +33,13 @@ const ROWS: &[Row<'_>] = &[
         node: 2,
         fault: "sed -i s/20/30/ etc/network/interfaces",
         remedy: &[Manual("use the same VLANs", "sed -i s/30/20/ etc/network/interfaces")],
+    },
+    Row {
+        id: "NIC_MISSING",
+        reason: "hp2 has no NIC eth9, but /etc/network/interfaces builds vmbr9 on it",
+        node: 2,
+        fault: r"printf 'auto vmbr9\niface vmbr9\n bridge-ports eth9\n' >>etc/network/interfaces",
+        remedy: &[Manual("in place of eth9", "sed -i s/eth9/eth1/ etc/network/interfaces")],
     },
     Row {
         id: "MTU_DIFFERS",

@@ -117,13 +117,18 @@ impl Config {
         config.read_only_reason().map_or(Ok(config), |reason| Err(invalid(reason)))
     }
 
-    /// The main file's hooks with their interfaces, and its `source` lines.
-    fn commands(&self) -> Vec<(&str, &str)> {
+    /// The main file's hooks with their interfaces, and its `source` lines. A hook for a route or an address may move to another
+    /// interface, so those come last, sorted and without the name of theirs.
+    fn commands(&self) -> Vec<(&str, String)> {
         let hooks =
             self.main.stanzas().flat_map(|stanza| stanza.options()).filter(|entry| entry.line.is_hook());
+        let (movable, fixed): (Vec<_>, Vec<_>) = hooks.partition(|entry| entry.line.is_ip_hook());
         let sources = self.main.lines.iter().filter(|line| line.is_source()).map(|line| ("", line));
-        let all = hooks.map(|entry| (entry.stanza.name(), entry.line)).chain(sources);
-        all.map(|(name, line)| (name, line.raw.trim())).collect()
+        let fixed = fixed.iter().map(|entry| (entry.stanza.name(), entry.line)).chain(sources);
+        let mut movable: Vec<_> =
+            movable.iter().map(|it| (&*it.line.key, it.line.renamed(it.stanza.name(), "$IFACE"))).collect();
+        movable.sort();
+        fixed.map(|(name, line)| (name, line.raw.trim().to_owned())).chain(movable).collect()
     }
 }
 
@@ -294,8 +299,10 @@ fn take_over(config: &Config, out: &mut Rewriter<'_>, values: &mut Values, host:
             alias.name
         )));
     }
-    // A route or a filter rule would be wrong on the port, and moving it would change `$IFACE`.
-    reject_hook(port.options().find(|entry| entry.line.is_hook() && !is_ethtool(entry.line)))?;
+    // Routes and addresses belong on the bridge, and hardware settings on the port. For any other command that is unknown.
+    reject_hook(
+        port.options().find(|it| it.line.is_hook() && !is_ethtool(it.line) && !it.line.is_ip_hook()),
+    )?;
     let mac = settings::mac(&link.mac).ok_or_else(|| unfit("it has no Ethernet address"))?;
     values.entry("hwaddress").or_insert(mac);
     values.entry("mtu").or_insert_with(|| port.value("mtu").unwrap_or_default().to_owned());
@@ -306,15 +313,17 @@ fn take_over(config: &Config, out: &mut Rewriter<'_>, values: &mut Values, host:
     }
 
     let moves = |entry: &Entry<'_>| {
-        entry.line.key.starts_with("dns-") || IP_OPTIONS.split(' ').any(|key| key == entry.line.key)
+        entry.line.key.starts_with("dns-")
+            || entry.line.is_ip_hook()
+            || IP_OPTIONS.split(' ').any(|key| key == entry.line.key)
     };
     // Appending keeps the indexes of the port's lines valid.
     for stanza in &port.stanzas {
         let start = out.add_stanza(stanza.header().line.value.split_once(' ').unwrap_or_default().1);
-        stanza
-            .options()
-            .filter(moves)
-            .for_each(|entry| out.add_option(start, &entry.line.key, &entry.line.value));
+        for Entry { line, .. } in stanza.options().filter(moves) {
+            let value = if line.is_hook() { line.renamed(&name, out.name) } else { line.value.clone() };
+            out.add_option(start, &line.key, &value);
+        }
     }
     let mut nic = Rewriter { file: out.file, name: &name };
     nic.remove(port.options().filter(moves).map(|entry| entry.index).collect());

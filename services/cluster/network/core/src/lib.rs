@@ -1,7 +1,8 @@
 //! A host's `/etc/network/interfaces`: a lossless parser, typed edits, and the checks before a trial. No I/O.
 //!
-//! ifupdown2 runs the file's commands and templates as root, so an [`Edit`] cannot add, remove or move either. Where
-//! ifupdown and ifupdown2 would split a file into different lines or stanzas, it is read-only. Source: interfaces(5) of both.
+//! ifupdown2 runs the file's commands and templates as root, so an [`Edit`] cannot add, remove or move either, except
+//! that a conversion moves the commands for routes and addresses to the bridge. Where ifupdown and ifupdown2 would split a file into
+//! different lines or stanzas, it is read-only. Source: interfaces(5) of both.
 //!
 //! | module | holds |
 //! |---|---|

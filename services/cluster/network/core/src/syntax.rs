@@ -72,6 +72,32 @@ impl Line {
         HOOKS.contains(&&*self.key)
     }
 
+    /// Whether it is a hook that only adds or deletes one route or address, without any other syntax of the shell.
+    pub(crate) fn is_ip_hook(&self) -> bool {
+        let command = self.value.trim_end_matches("|| true").replace("${IFACE}", "x").replace("$IFACE", "x");
+        let is_plain = command.chars().all(|c| c.is_ascii_alphanumeric() || " ./:_-".contains(c));
+        let mut words = command
+            .split(' ')
+            .filter(|word| !["-4", "-6", "-A", "-f", "-family", "inet", "inet6"].contains(word));
+        let path = words.next().unwrap_or_default();
+        let program =
+            ["/sbin/", "/bin/", "/usr/sbin/", "/usr/bin/"].iter().find_map(|it| path.strip_prefix(it));
+        let has_object = match program.unwrap_or(path) {
+            "route" => true,
+            "ip" => matches!(words.next(), Some("route" | "ro" | "r" | "address" | "addr" | "a")),
+            _ => false,
+        };
+        self.is_hook()
+            && is_plain
+            && has_object
+            && matches!(words.next(), Some("add" | "replace" | "del" | "delete"))
+    }
+
+    /// The value, with the word `new` in place of `old`.
+    pub(crate) fn renamed(&self, old: &str, new: &str) -> String {
+        self.words().map(|word| if word == old { new } else { word }).collect::<Vec<_>>().join(" ")
+    }
+
     /// A replacement for a line that may hold a credential, even if it is commented out.
     pub(crate) fn masked(&self) -> Option<String> {
         if self.is_comment() {

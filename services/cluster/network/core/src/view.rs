@@ -6,7 +6,7 @@ use similar::TextDiff;
 
 use crate::{
     config::{Config, PATH, PENDING_PATH},
-    definition::{Definition, Kind},
+    definition::{Definition, Kind, split_vlan, started},
     edit::is_ethtool,
     host::Host,
     settings::{self, SETTINGS},
@@ -111,6 +111,28 @@ impl Config {
     #[must_use]
     pub fn interfaces(&self) -> Vec<Interface> {
         self.definitions().values().map(|it| Interface::of(it, None)).collect()
+    }
+
+    /// The NICs that are needed at boot, sorted by name. Each has the first interface that is built on it, or `None` if it has
+    /// addresses itself.
+    #[must_use]
+    pub fn needed_nics(&self) -> Vec<(&str, Option<&str>)> {
+        let all = self.definitions();
+        let started = started(&all);
+        let is_nic = |name: &&str| {
+            all.get(name).map_or_else(|| split_vlan(name).is_none(), |it| it.kind() == Kind::Eth)
+        };
+        let need = |name| {
+            let carries =
+                |lower: &&str| *lower == name || split_vlan(lower).is_some_and(|(parent, _)| parent == name);
+            let upper = all.values().find(|it| started.contains(it.name) && it.lower().iter().any(carries));
+            // Cloud images list spare NICs with `allow-hotplug` and DHCP.
+            let has_address = all
+                .get(name)
+                .is_some_and(|it| it.value("address").is_some() || (it.is_auto && it.uses_dhcp()));
+            (upper.is_some() || has_address).then_some((name, upper.map(|it| it.name)))
+        };
+        started.iter().copied().filter(is_nic).filter_map(need).collect()
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) fn problems(config: &Config, net: &Topology<'_>, host: &Host, needs: 
     found
 }
 
-/// The lines of ifupdown with which every `ifreload` fails.
+/// The lines of ifupdown with which every `ifreload` fails, or with which ifupdown2 builds another network.
 pub(super) fn unsupported(config: &Config) -> Vec<Problem> {
     const METHODS: [&str; 7] = ["static", "manual", "loopback", "dhcp", "dhcp6", "ppp", "tunnel"];
     let mut found = Vec::new();
@@ -50,6 +50,19 @@ pub(super) fn unsupported(config: &Config) -> Vec<Problem> {
         for line in file.lines.iter().filter(|line| line.key == "source-directory") {
             let message = "Debian's ifupdown2 lacks 'source-directory'; use 'source DIRECTORY/*'";
             found.push(Problem::in_file(file, line.number, message.to_owned()));
+        }
+    }
+    let all = config.definitions();
+    for entry in all.values().flat_map(|it| it.entries(&["bond-master"])) {
+        let (nic, bond) = (entry.stanza.name(), &*entry.line.value);
+        // A pattern may stand for the NIC.
+        let is_listed = |word: &&str| [nic, "regex", "glob"].contains(word);
+        if !all.get(bond).is_some_and(|it| it.words(BOND_SLAVES).iter().any(is_listed)) {
+            let message = format!(
+                "ifupdown2 ignores 'bond-master', so the NIC would not join {bond}; list it with \
+                 'pvenode network set {bond} --slaves', or remove the line"
+            );
+            found.push(Problem::error(entry, message));
         }
     }
     found

@@ -96,3 +96,20 @@ fn a_leased_address_follows_the_mac_address() {
     );
     assert!(after("set eth1 cidr=10.0.0.2/8 gateway=10.0.0.1").contains("second default gateway"));
 }
+
+#[test]
+fn a_nic_that_only_names_its_bond_is_an_error_until_the_bond_lists_it() {
+    let text = "auto eth1 bond0\niface eth1 inet manual\n\tbond-master bond0\n\tbond-primary eth1\n\
+                iface bond0 inet manual\n\tbond-mode active-backup\n";
+    let kinds: Vec<_> = parse(text).interfaces().iter().map(|it| it.kind.as_str()).collect();
+    assert_eq!(kinds, ["bond", "eth"]);
+    let after = |script| problems(text, script, &host(), false).concat();
+    assert!(
+        after("bridge vmbr2 bridge_ports=eth1")
+            .starts_with("error.new:3: eth1: ifupdown2 ignores 'bond-master'")
+    );
+    assert_eq!(after("set bond0 slaves=eth1"), "");
+    assert!(
+        after("set bond0 slaves=eth1; bridge vmbr2 bridge_ports=eth1").contains("already a port of bond0")
+    );
+}

@@ -105,3 +105,29 @@ fn an_invalid_edit_is_rejected_with_its_cause() {
         assert!(message.contains(cause), "{script}: {message}");
     }
 }
+
+#[test]
+fn a_conversion_moves_the_commands_for_routes_and_addresses_and_no_others() {
+    let convert = |hook: &str| {
+        edit(
+            &format!("auto eth0\niface eth0 inet static\n address 192.0.2.11/24\n {hook}\n"),
+            "convert vmbr0",
+        )
+    };
+    for hook in [
+        "up route add -net 192.0.2.0 netmask 255.255.255.0 gw 192.0.2.1 dev eth0",
+        "post-up /sbin/ip -family inet6 route add 2001:db8::ff dev eth0 || true",
+        "pre-down /sbin/ip -6 route del default via 2001:db8::ff",
+        "up ip addr add 198.51.100.7/32 dev $IFACE",
+    ] {
+        let converted = convert(hook).unwrap();
+        let (port, bridge) = converted.text().split_once("iface vmbr0").unwrap();
+        assert_eq!(port, "auto eth0\niface eth0 inet manual\n\nauto vmbr0\n");
+        assert!(bridge.contains(&format!(" {}\n", hook.replace("eth0", "vmbr0"))), "{bridge}");
+    }
+    for hook in
+        ["up ip route add default dev eth0; notify", "up ip link set eth0 up", "up /opt/route add eth0"]
+    {
+        assert!(convert(hook).unwrap_err().message.contains("line 4 has a 'up' command"), "{hook}");
+    }
+}

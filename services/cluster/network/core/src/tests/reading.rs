@@ -92,3 +92,18 @@ fn the_list_has_unconfigured_nics_and_marks_changes() {
     assert_eq!(changes, [("bond0.7", Change::Added), ("vmbr0", Change::Changed), ("vmbr1", Change::Removed)]);
     assert_eq!(all.iter().filter(|it| it.file.is_empty()).count(), 4);
 }
+
+#[test]
+fn a_nic_is_needed_if_it_has_an_address_or_carries_an_interface_that_starts() {
+    let rest = "auto eth4 vmbr2\nallow-hotplug eth5\niface eth4\niface eth5 inet dhcp\n\
+                iface vmbr2\n bridge-ports eth6.20\niface vmbr3\n bridge-ports eth7\n";
+    let expected = [
+        ("eth0", Some("vmbr0")),
+        ("eth1", None),
+        ("eth2", Some("bond0")),
+        ("eth3", Some("bond0")),
+        ("eth6", Some("vmbr2")),
+    ];
+    assert_eq!(parse(&format!("{NODE}{rest}")).needed_nics(), expected);
+    assert_eq!(parse(FRESH).needed_nics(), [("eth0", None)]);
+}
