@@ -1,4 +1,4 @@
-//! Findings about accounts: users who are locked out by a restriction that cannot be enforced, invalid lines of `user.cfg`, and
+//! Findings about accounts: users who cannot log in although they are enabled, invalid lines of `user.cfg`, and
 //! realms without TLS.
 
 use clusterd_base::{NodeAccess, daemons::READ, error::Result, read_cache};
@@ -58,7 +58,7 @@ async fn of_users(node: &NodeAccess) -> Result<Vec<Finding>> {
     let findings = [
         listing(
             Reason::LoginRestricted,
-            "users with a restriction that cannot be enforced yet are denied login",
+            "users cannot log in, because of their realm, their name or a restriction that cannot be enforced",
             users.into_iter().filter(|user| !user.restriction.is_empty()).map(|user| user.name).collect(),
             "'pvecm user list' shows the cause and the remedy for each",
         ),

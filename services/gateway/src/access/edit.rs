@@ -36,8 +36,8 @@ pub(crate) struct Edit {
     pub(super) realms: Realms,
     pub(super) domains: Bytes,
     pub(super) domains_version: u64,
-    /// The path of a realm's secret, and its new content; `None` removes it.
-    pub(super) realm_secret: Option<(String, Option<String>)>,
+    /// The paths of a realm's secret, and the new content of the first; `None` removes it. The second is always removed.
+    pub(super) realm_secret: Option<([String; 2], Option<String>)>,
     /// Users, tokens and `@groups` that must gain no privilege that the caller lacks.
     pub(super) affected: Vec<String>,
     /// The user whose sessions and tickets end with the edit.
@@ -165,13 +165,17 @@ async fn apply(
                 transaction.put(FILES[index], after, Some(versions[index]));
             }
         }
-        match edit.realm_secret {
-            Some((path, Some(secret))) => {
-                store.ensure_dir(SECRETS).await?;
-                transaction.put(path, secret, None);
+        if let Some((paths, mut secret)) = edit.realm_secret {
+            for path in paths {
+                match secret.take() {
+                    Some(secret) => {
+                        store.ensure_dir(SECRETS).await?;
+                        transaction.put(path, secret, None);
+                    }
+                    None if store.get(&path).await?.is_some() => transaction.delete(path, None),
+                    None => {}
+                }
             }
-            Some((path, None)) if store.get(&path).await?.is_some() => transaction.delete(path, None),
-            _ => {}
         }
         store.ensure_dir("priv").await?;
         match store.transact(transaction).await {

@@ -217,7 +217,7 @@ async fn save(actor: &Actor, stored: &Realm, is_new: bool, request: UpdateRealmR
         rewrite(edit, |config| put(config, &after))?;
         if changes.contains_key(secret) || stored.get(secret).is_some() {
             edit.realm_secret =
-                Some((after.secret_path(), after.get(secret).map(|text| format!("{text}\n"))));
+                Some((after.secret_paths(), after.get(secret).map(|text| format!("{text}\n"))));
         }
         Ok(format!("realm {id} was {}", if is_new { "added" } else { "updated" }))
     })
@@ -278,7 +278,7 @@ pub(super) async fn delete(actor: &Actor, request: DeleteRealmRequest) -> Result
             return Err(Error::invalid_field("realm", format!("'{id}' is built in and cannot be removed")));
         }
         require_control(edit, actor, &id)?;
-        edit.realm_secret = Some((realm.secret_path(), None));
+        edit.realm_secret = Some((realm.secret_paths(), None));
         rewrite(edit, |config| _ = config.remove_matching(|section| section.name == id))?;
         Ok(format!("realm {id} was removed"))
     })

@@ -18,16 +18,17 @@ use crate::{
         now,
     },
     error::Error,
+    realms::Faults,
 };
 
-fn user(accounts: &Accounts, line: &UserLine) -> User {
+fn user(accounts: &Accounts, faults: &Faults, line: &UserLine) -> User {
     User {
         role: wire(Role::of(&accounts.access.permissions(&line.name))).into(),
         enabled: line.enabled && !is_past(line.expires, now()),
         has_password: accounts.has_password(&line.name),
         comment: line.comment.clone(),
         name: line.name.clone(),
-        restriction: accounts.restriction(&line.name, now()),
+        restriction: accounts.restriction(&line.name, faults, now()),
     }
 }
 
@@ -39,8 +40,9 @@ async fn resolve(actor: &Actor, field: &'static str, name: &str) -> Result<Strin
 /// The users in `user.cfg` that the caller may see.
 pub(crate) async fn list(actor: &Actor) -> Result<Vec<User>, Error> {
     let accounts = actor.accounts().await?;
+    let faults = actor.logins.providers.faults(&accounts.realms).await;
     let visible = accounts.access.users.values().filter(|line| actor.can_view(&accounts.access, &line.name));
-    Ok(visible.map(|line| user(&accounts, line)).collect())
+    Ok(visible.map(|line| user(&accounts, &faults, line)).collect())
 }
 
 /// Adds or updates a user. A new password revokes the user's sessions.
@@ -77,7 +79,12 @@ pub(crate) async fn set(actor: &Actor, request: SetUserRequest) -> Result<User, 
     })
     .await
     .map_err(|error| error.context(format!("cannot update user '{name}'")))?;
-    accounts.access.users.get(&name).map(|line| user(&accounts, line)).ok_or(Error::UserUnknown(name))
+    accounts
+        .access
+        .users
+        .get(&name)
+        .map(|line| user(&accounts, &Faults::new(), line))
+        .ok_or(Error::UserUnknown(name))
 }
 
 /// Removes a user and revokes its sessions.

@@ -31,6 +31,7 @@ pub(super) async fn list(actor: &Actor, request: ListUsersRequest) -> Result<Lis
         access.users.keys().chain([&root.name]).filter(|name| actor.can_view(access, name)).collect();
     let (names, next_page_token) =
         input::page(names.into_iter(), &only, (request.page_size, &request.page_token))?;
+    let faults = actor.logins.providers.faults(&accounts.realms).await;
     let user = |name: &String| {
         let line = access.users.get(name).unwrap_or(&root).clone();
         api::User {
@@ -45,7 +46,7 @@ pub(super) async fn list(actor: &Actor, request: ListUsersRequest) -> Result<Lis
             tokens: access.tokens_of(name).into_iter().map(tokens::wire).collect(),
             has_password: accounts.has_password(name),
             has_second_factor: accounts.factors.of(name).is_usable(),
-            restriction: accounts.restriction(name, now()),
+            restriction: accounts.restriction(name, &faults, now()),
             realm_type: accounts.realms.kind_of(name).map_or("", Kind::name).to_owned(),
         }
     };

@@ -13,7 +13,7 @@ use quorate_formats::{
 use sha2::{Digest as _, Sha256};
 
 use super::factors::Factors;
-use crate::realms::{Realms, realm_of};
+use crate::realms::{Faults, Realms, realm_of};
 
 /// Why a user or API token is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -180,10 +180,14 @@ impl Accounts {
 
     /// Why an otherwise active user cannot log in; empty if nothing prevents it, and for root without a stored password.
     #[must_use]
-    pub fn restriction(&self, user: &str, now: u64) -> String {
-        let logs_in = user != ROOT || self.has_password(user);
-        match self.admit(user, now) {
-            Err(Denial::Restricted(restriction)) if logs_in => restriction.to_string(),
+    pub(crate) fn restriction(&self, user: &str, faults: &Faults, now: u64) -> String {
+        let (logs_in, realm) = (user != ROOT || self.has_password(user), realm_of(user));
+        match (self.admit(user, now), faults.get(realm)) {
+            (Err(Denial::Restricted(restriction)), _) if logs_in => restriction.to_string(),
+            (Ok(_), Some(cause)) => format!("realm '{realm}' is unusable: {cause}"),
+            (Ok(_), None) if self.access.resolve(user).is_err() => {
+                format!("its name has a space or a control character; correct it in {USER_CFG}")
+            }
             _ => String::new(),
         }
     }
@@ -242,5 +246,18 @@ mod tests {
         ] {
             assert_eq!(role(lines), expected, "{lines}");
         }
+    }
+
+    #[test]
+    fn an_active_user_whose_realm_or_name_is_unusable_has_a_restriction() {
+        let users = "user:jörg@corp:1:\nuser:off@corp:0:\nuser:a b@pve:1:\n";
+        let accounts =
+            Accounts::parse(&[users, "", "", "", "ldap: corp\n"].map(|text| text.to_owned().into()));
+        assert_eq!(accounts.login_name("jörg@corp").unwrap(), "jörg@corp");
+        assert_eq!(accounts.restriction("jörg@corp", &Faults::new(), 1), "");
+        let faults = [("corp".to_owned(), "no server".to_owned())].into();
+        assert_eq!(accounts.restriction("jörg@corp", &faults, 1), "realm 'corp' is unusable: no server");
+        assert_eq!(accounts.restriction("off@corp", &faults, 1), "");
+        assert!(accounts.restriction("a b@pve", &faults, 1).contains("a space"));
     }
 }

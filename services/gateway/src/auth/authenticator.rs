@@ -186,7 +186,7 @@ fn local_user(uid: Option<u32>, owner: u32) -> Result<Caller, Error> {
 /// The content of the `authorization` header; `None` if there is no such header.
 fn credential(headers: &HeaderMap) -> Option<Result<Credential<'_>, Error>> {
     let value = headers.get(header::AUTHORIZATION)?;
-    let credential = value.to_str().ok().and_then(|text| {
+    let credential = str::from_utf8(value.as_bytes()).ok().and_then(|text| {
         let (scheme, rest) = text.split_once([' ', '='])?;
         let rest = rest.trim();
         Some(match scheme.to_ascii_lowercase().as_str() {

@@ -1,5 +1,7 @@
 //! The authenticated identity of a call.
 
+use std::borrow::Cow;
+
 use quorate_daemon::caller;
 use quorate_formats::access::{Permissions, Privilege, Privileges};
 use quorate_pki::token::TokenId;
@@ -9,6 +11,17 @@ use tonic::transport::server::UdsConnectInfo;
 
 use super::ticket::Ticket;
 use crate::error::Error;
+
+/// A user's name for a header, a ticket or a task ID, which can only be ASCII. Each other byte becomes `~` and two hex digits,
+/// since a percent sign would not survive in the URL of a task. No name that the API creates has a tilde.
+pub(crate) fn ascii_name(name: &str) -> Cow<'_, str> {
+    if name.is_ascii() {
+        return name.into();
+    }
+    let escape =
+        |byte: u8| if byte.is_ascii() { char::from(byte).to_string() } else { format!("~{byte:02X}") };
+    name.bytes().map(escape).collect()
+}
 
 /// The upper bound of a session, and the summary of a user's permissions that `pvecm user` and the web UI show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

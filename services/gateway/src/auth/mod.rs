@@ -46,5 +46,6 @@ mod standing;
 pub mod throttle;
 pub mod ticket;
 
+pub(crate) use caller::ascii_name;
 pub use caller::{Caller, Role};
 pub(crate) use quorate_daemon::clock::now;

@@ -76,7 +76,9 @@ fn user_of(realm: &Realm, claims: &Value) -> Result<String, String> {
         Some(other) => other,
     };
     if claim == "email" && (claims["email_verified"] == false || claims["email_verified"] == "false") {
-        return Err("the provider has not verified the e-mail address".to_owned());
+        return Err("the provider has not verified the e-mail address; verify it there, or, in authentik, which by default \
+                    verifies none, add a scope mapping for 'email' that sets 'email_verified'"
+            .to_owned());
     }
     let name = claims[claim]
         .as_str()
@@ -84,6 +86,18 @@ fn user_of(realm: &Realm, claims: &Value) -> Result<String, String> {
     realm.user(name).ok_or_else(|| {
         format!("{:?} is too long or invalid for a user name; use another 'username-claim'", excerpt(name))
     })
+}
+
+/// Rejects claims that only refer to the user's groups, as those of Entra ID do above 200 groups. Taking that for no groups would
+/// remove the user from all, or skip one that restricts it. Source: OpenID Connect Core, 5.6.2.
+fn check_groups(realm: &Realm, claims: &Value) -> Result<(), String> {
+    match realm.get("groups-claim") {
+        Some(claim) if claims[claim].is_null() && !claims["_claim_names"][claim].is_null() => Err(format!(
+            "the provider sent a reference in place of the claim '{claim}', as Entra ID does above 200 groups; \
+             have it send only the groups that are assigned to the application"
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Redeems the code, and returns the user after adding it and its groups as the realm allows.
@@ -113,6 +127,7 @@ async fn by_code(
     logins.attempt(name, "", from)?;
     let identity = async {
         let claims = Provider::discover(client, &with_secret).await?.claims(&flow, &request.code).await?;
+        check_groups(realm, &claims).map_err(Failure::Rejected)?;
         Ok((user_of(realm, &claims).map_err(Failure::Rejected)?, claims))
     };
     match logins.providers.limit(name, LOGIN_TIMEOUT, identity).await {
@@ -181,7 +196,19 @@ mod tests {
         assert!(
             [false.into(), "false".into()]
                 .into_iter()
-                .all(|verified| user_of(&realm, &claims(verified)).is_err())
+                .all(|verified| user_of(&realm, &claims(verified)).unwrap_err().contains("scope mapping"))
         );
+    }
+
+    #[test]
+    fn a_reference_in_place_of_the_groups_is_rejected_if_the_realm_reads_them() {
+        let (mut realm, overage) =
+            (Realm::new("sso", Kind::OpenId), json!({ "_claim_names": { "groups": "src1" } }));
+        assert_eq!(check_groups(&realm, &overage), Ok(()));
+        realm.settings.insert("groups-claim".into(), "groups".into());
+        assert!(check_groups(&realm, &overage).unwrap_err().contains("above 200 groups"));
+        for claims in [json!({}), json!({ "groups": [], "_claim_names": { "groups": "src1" } })] {
+            assert_eq!(check_groups(&realm, &claims), Ok(()), "{claims}");
+        }
     }
 }

@@ -159,10 +159,11 @@ impl Ticket {
         let body = serde_json::to_vec(self).expect("a ticket is plain data");
         let body = URL_SAFE_NO_PAD.encode(body);
         let signed = format!("{body}.{}", key.sign(purpose, &body));
+        let user = super::ascii_name(&self.user);
         match purpose {
-            Purpose::Api => format!("PVE:{}:{:08X}::{}", self.user, self.began, STANDARD.encode(signed)),
+            Purpose::Api => format!("PVE:{user}:{:08X}::{}", self.began, STANDARD.encode(signed)),
             Purpose::Challenge => {
-                format!("PVE:!tfa!{}:{:08X}::{}", self.user, self.began, STANDARD.encode(signed))
+                format!("PVE:!tfa!{user}:{:08X}::{}", self.began, STANDARD.encode(signed))
             }
             _ => signed,
         }
@@ -207,6 +208,13 @@ mod tests {
         assert_eq!(Ticket::verify(&text, &KEY, Purpose::Session).unwrap().user, "alice@pve");
         assert_eq!(Ticket::verify(&text, &KEY, Purpose::Handover), None);
         assert_eq!(Ticket::verify(&text, &Key([8; 32]), Purpose::Session), None);
+    }
+
+    #[test]
+    fn an_api_ticket_is_ascii_whatever_its_user() {
+        let text = Ticket { user: "jörg@corp".into(), ..ticket() }.sign(&KEY, Purpose::Api);
+        assert!(text.starts_with("PVE:j~C3~B6rg@corp:"), "{text}");
+        assert_eq!(Ticket::verify(&text, &KEY, Purpose::Api).unwrap().user, "jörg@corp");
     }
 
     #[test]

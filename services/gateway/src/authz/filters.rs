@@ -26,7 +26,7 @@ use super::{
     requirements::{Condition, guest_path, node_path, pool_path, storage_path},
     volumes::{self, USE_STORAGE},
 };
-use crate::auth::Caller;
+use crate::auth::{Caller, ascii_name};
 
 /// The caller that a response is for.
 pub(super) struct Viewer {
@@ -114,7 +114,7 @@ pub(super) fn changes(response: &mut config::WatchResponse, viewer: &Viewer) {
 
 pub(super) fn log(response: &mut config::ReadLogResponse, viewer: &Viewer) {
     if !viewer.cluster() && !viewer.permissions.has("/", SysSyslog) {
-        response.entries.retain(|entry| entry.user == viewer.name);
+        response.entries.retain(|entry| ascii_name(&entry.user) == ascii_name(&viewer.name));
     }
 }
 

@@ -68,7 +68,8 @@ pub(crate) fn prepare(mut request: Request<Body>, caller: &str) -> Request<Body>
     headers.remove(CALLER_HEADER);
     headers.remove(ACCESS_HEADER);
     headers.remove(DIGESTS_HEADER);
-    if let Ok(caller) = HeaderValue::from_str(caller) {
+    // Without this header, a daemon would credit the call to root.
+    if let Ok(caller) = HeaderValue::from_str(&crate::auth::ascii_name(caller)) {
         headers.insert(CALLER_HEADER, caller);
     }
     if unary {
@@ -143,5 +144,11 @@ mod tests {
     fn the_forwarded_deadline_is_slightly_shorter_than_the_original() {
         let request = Request::builder().uri("/a/b").header(GRPC_TIMEOUT, "2S").body(Body::empty()).unwrap();
         assert_eq!(prepare(request, "").headers()[GRPC_TIMEOUT], "1800000u");
+    }
+
+    #[test]
+    fn a_user_whose_name_is_not_ascii_is_still_named_as_the_caller() {
+        let prepared = prepare(Request::new(Body::empty()), "jörg@corp");
+        assert_eq!(prepared.headers()[CALLER_HEADER], "j~C3~B6rg@corp");
     }
 }

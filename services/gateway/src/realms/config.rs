@@ -14,12 +14,17 @@ use serde::{Deserialize, Serialize};
 const PAM: &str = "pam";
 /// The directory of the realms' secrets.
 pub(crate) const SECRETS: &str = "priv/realm";
+/// The directory in which older releases of Proxmox VE stored bind passwords, and later ones still read them.
+const OLD_SECRETS: &str = "priv/ldap";
 /// Maximum length of a user name including its realm, in bytes.
 const USER_MAX: usize = 64;
 
 const COMMON_KEYS: &str = "comment default tfa";
 const OPENID_KEYS: &str = "issuer-url client-id client-key username-claim autocreate scopes prompt acr-values audiences \
                            query-userinfo groups-claim groups-autocreate groups-overwrite";
+/// The keys that only a synchronization reads.
+const SYNC_KEYS: &str = "filter user_classes group_dn group_filter group_classes group_name_attr sync_attributes \
+                         sync-defaults-options";
 
 /// The realm in a user's full name.
 pub(crate) fn realm_of(user: &str) -> &str {
@@ -88,9 +93,6 @@ pub(crate) struct Realm {
 /// Validates a value that the settings table does not constrain. Returns the expected format if it is invalid.
 fn expected_format(key: &str, value: &str) -> Option<&'static str> {
     let is_host = || value.split('.').all(is_plain) || value.parse::<Ipv6Addr>().is_ok();
-    let is_pair = |part: property::Part<'_>| {
-        super::directory::FIELDS.iter().any(|(field, _)| part.key == Some(*field)) && is_plain(part.value)
-    };
     Some(match key {
         "server1" | "server2" | "domain" if !is_host() => "a host name or address, without scheme and port",
         "user_attr" | "group_name_attr" if !is_plain(value) => "the name of an attribute",
@@ -99,9 +101,6 @@ fn expected_format(key: &str, value: &str) -> Option<&'static str> {
             "an LDAP filter such as (ou=staff)"
         }
         "capath" | "cert" | "certkey" if !value.starts_with('/') => "an absolute path",
-        "sync_attributes" if !property::parts(value).all(is_pair) => {
-            "FIELD=ATTRIBUTE pairs for firstname, lastname, email and comment"
-        }
         "issuer-url" if !super::openid::is_url(value) || value.contains(['?', '@']) => {
             "https://HOST[:PORT][/PATH]"
         }
@@ -132,8 +131,9 @@ impl Realm {
         self.get(key).and_then(property::boolean).unwrap_or(default)
     }
 
-    pub(crate) fn secret_path(&self) -> String {
-        format!("{SECRETS}/{}.pw", self.name)
+    /// The files that can hold its secret. The first one wins, and is the one that is written.
+    pub(crate) fn secret_paths(&self) -> [String; 2] {
+        [SECRETS, OLD_SECRETS].map(|directory| format!("{directory}/{}.pw", self.name))
     }
 
     /// The full name for a provider's user; `None` if `user.cfg` cannot hold it. Subjects can contain `|` and `=`.
@@ -143,8 +143,16 @@ impl Realm {
         Some(format!("{name}@{}", self.name)).filter(|user| is_valid && user.len() <= USER_MAX)
     }
 
-    /// Validates the settings, so that a mistyped `mode` cannot send passwords in clear text.
+    /// Validates all settings.
     pub(crate) fn check(&self) -> Result<(), String> {
+        self.check_login()?;
+        let keys = SYNC_KEYS.split(' ').filter(|key| self.kind.has(key));
+        keys.filter_map(|key| Some((key, self.get(key)?)))
+            .try_for_each(|(key, value)| self.check_value(key, value))
+    }
+
+    /// Validates the settings that a login depends on, so that a mistyped `mode` cannot send passwords in clear text.
+    pub(crate) fn check_login(&self) -> Result<(), String> {
         let required: &[&str] = match self.kind {
             Kind::Pam | Kind::Pve => &[],
             Kind::Ldap => &["server1", "base_dn", "user_attr"],
@@ -155,7 +163,9 @@ impl Realm {
             return Err(format!("a realm of type {} requires '{key}'", self.kind.name()));
         }
         // Every value of `tfa` is enforced.
-        for (key, value) in self.settings.iter().filter(|(key, _)| self.kind.has(key) && *key != "tfa") {
+        let is_checked =
+            |key: &str| self.kind.has(key) && key != "tfa" && SYNC_KEYS.split(' ').all(|it| it != key);
+        for (key, value) in self.settings.iter().filter(|(key, _)| is_checked(key)) {
             self.check_value(key, value)?;
         }
         if self.get("cert").is_some() != self.get("certkey").is_some() {
@@ -279,6 +289,25 @@ mod tests {
         ] {
             assert!(check(line).unwrap_err().contains(line.split(' ').next().unwrap()), "{line}");
         }
+    }
+
+    #[test]
+    fn a_setting_that_only_a_synchronization_reads_fails_no_login() {
+        for line in
+            ["sync_attributes email=mail,keys=otpKey", "group_filter (a=", "sync-defaults-options scope=x"]
+        {
+            let realms =
+                Realms::parse(format!("ad: corp\n\tserver1 dc\n\tdomain a.example\n\t{line}\n").as_bytes());
+            let realm = realms.get("corp").unwrap();
+            assert_eq!(realm.check_login(), Ok(()), "{line}");
+            assert!(realm.check().unwrap_err().contains(line.split(' ').next().unwrap()), "{line}");
+        }
+    }
+
+    #[test]
+    fn the_settings_check_reports_a_field_that_a_synchronization_cannot_copy() {
+        let findings = |value| DOMAINS.check("ldap", "corp", [("sync_attributes", value)]).len();
+        assert_eq!([findings("email=mail, firstname=givenName"), findings("email=mail,keys=otpKey")], [0, 1]);
     }
 
     proptest! {

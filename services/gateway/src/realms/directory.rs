@@ -1,7 +1,7 @@
 //! Lists the users and groups of a directory. Runs in a worker. An incomplete result is an error, since a synchronization would
 //! remove what it lacks.
 //!
-//! Sources: RFC 2696 (paging); MS-ADTS 3.1.1.3.1.3.3 (range retrieval).
+//! Sources: RFC 2696 (paging); RFC 4514, 2.4 (escapes in a DN); MS-ADTS 3.1.1.3.1.3.3 (range retrieval).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,10 @@ use ldap3::{
     adapters::{Adapter, EntriesOnly, PagedResults},
     ldap_escape,
 };
-use quorate_formats::syntax::{property, text};
+use quorate_formats::{
+    syntax::{property, text},
+    users::is_plain,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Failure, Realm, ldap};
@@ -101,28 +104,41 @@ async fn members(ldap: &mut Ldap, mut group: SearchEntry) -> Result<Vec<String>,
     Ok(members)
 }
 
+/// The first value of a DN, without its escapes, such as `\,` or `\2C` for a comma.
+fn first_value(dn: &str) -> Option<String> {
+    let (mut rest, mut value) = (dn.split_once('=')?.1.as_bytes(), Vec::new());
+    loop {
+        let digit = |index: usize| char::from(*rest.get(index)?).to_digit(16);
+        let (byte, length) = match (rest, digit(1).zip(digit(2))) {
+            ([] | [b',', ..], _) => return String::from_utf8(value).ok(),
+            ([b'\\', ..], Some((high, low))) => ((high * 16 + low) as u8, 3),
+            ([b'\\', byte, ..], None) => (*byte, 2),
+            ([byte, ..], _) => (*byte, 1),
+        };
+        value.push(byte);
+        rest = &rest[length..];
+    }
+}
+
 /// The entries by name. A repeated name is an error: otherwise, permission to add an entry would allow extending another one.
+/// That does not apply to a name that is not usable, since a synchronization skips it.
 fn by_name(
     entries: Vec<SearchEntry>,
     attribute: Option<&str>,
+    is_usable: fn(&str) -> bool,
     warnings: &mut Vec<String>,
 ) -> Result<BTreeMap<String, SearchEntry>, Failure> {
     let mut named = BTreeMap::new();
     for entry in entries {
         let name = match attribute {
             Some(attribute) => values(&entry, attribute).first().cloned(),
-            None => entry
-                .dn
-                .split(',')
-                .next()
-                .and_then(|first| first.split_once('='))
-                .map(|(_, name)| name.to_owned()),
+            None => first_value(&entry.dn),
         };
         let Some(name) = name else {
             warnings.push(format!("skipped {:?}: it has no {}", entry.dn, attribute.unwrap_or("name")));
             continue;
         };
-        if let Some(other) = named.insert(name.clone(), entry) {
+        if let Some(other) = named.insert(name.clone(), entry).filter(|_| is_usable(&name)) {
             let (first, second) = (other.dn, &named[&name].dn);
             return Err(Failure::Unavailable(format!(
                 "{first:?} and {second:?} have the same name; exclude one with a filter"
@@ -130,6 +146,11 @@ fn by_name(
         }
     }
     Ok(named)
+}
+
+/// Whether a user of this name could log in, be it one that `user.cfg` lists already.
+fn can_be_user(name: &str) -> bool {
+    !name.contains(|c: char| c.is_whitespace() || c == ':')
 }
 
 /// The root of an Active Directory domain.
@@ -140,6 +161,7 @@ pub(super) async fn naming_context(ldap: &mut Ldap) -> Result<String, Failure> {
 }
 
 pub(super) async fn list(realm: &Realm, with_groups: bool) -> Result<Listing, Failure> {
+    realm.check().map_err(Failure::Unavailable)?;
     let (mut ldap, mut listing) = (ldap::connect(realm).await?, Listing::default());
     let base = match realm.get("base_dn") {
         Some(base) => base.to_owned(),
@@ -151,7 +173,7 @@ pub(super) async fn list(realm: &Realm, with_groups: bool) -> Result<Listing, Fa
     let wanted = filter(realm.get("user_classes").unwrap_or(USER_CLASSES), realm.get("filter"));
     let users = search(&mut ldap, &base, &wanted, [&fields[..], &[naming]].concat()).await?;
     let mut names = BTreeMap::new();
-    for (name, entry) in by_name(users, Some(naming), &mut listing.warnings)? {
+    for (name, entry) in by_name(users, Some(naming), can_be_user, &mut listing.warnings)? {
         names.insert(entry.dn.to_ascii_lowercase(), name.clone());
         listing.users.insert(name, fields.map(|attribute| values(&entry, attribute).first().cloned()));
     }
@@ -162,7 +184,7 @@ pub(super) async fn list(realm: &Realm, with_groups: bool) -> Result<Listing, Fa
     let attributes = ["member", "uniqueMember", "memberUid"].into_iter().chain(naming).collect();
     let wanted = filter(realm.get("group_classes").unwrap_or(GROUP_CLASSES), realm.get("group_filter"));
     let groups = search(&mut ldap, realm.get("group_dn").unwrap_or(&base), &wanted, attributes).await?;
-    for (name, entry) in by_name(groups, naming, &mut listing.warnings)? {
+    for (name, entry) in by_name(groups, naming, is_plain, &mut listing.warnings)? {
         let mut users: BTreeSet<String> = values(&entry, "memberUid")
             .iter()
             .filter(|name| listing.users.contains_key(*name))
@@ -177,4 +199,27 @@ pub(super) async fn list(realm: &Realm, with_groups: bool) -> Result<Listing, Fa
         listing.groups.insert(name, users);
     }
     Ok(listing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn groups(names: &[&str]) -> Result<Vec<String>, Failure> {
+        let entry =
+            |name| SearchEntry { dn: format!("CN={name},DC=org"), attrs: [].into(), bin_attrs: [].into() };
+        Ok(by_name(names.iter().map(entry).collect(), None, is_plain, &mut Vec::new())?.into_keys().collect())
+    }
+
+    #[test]
+    fn an_escaped_comma_is_part_of_a_groups_name() {
+        let names = groups(&[r"Sales\, East", r"Sales\2c West", r"a\\", r"\C3\A4", "ops,OU=a"]);
+        assert_eq!(names.unwrap(), ["Sales, East", "Sales, West", r"a\", "ops", "ä"]);
+    }
+
+    #[test]
+    fn a_repeated_name_fails_the_listing_only_if_it_would_be_copied() {
+        assert_eq!(groups(&["All Staff,OU=a", "All Staff,OU=b"]).unwrap(), ["All Staff"]);
+        assert!(groups(&["ops,OU=a", r"op\73,OU=b"]).unwrap_err().to_string().contains("the same name"));
+    }
 }

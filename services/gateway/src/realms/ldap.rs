@@ -14,6 +14,7 @@ use super::{Failure, Kind, Realm};
 const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The attribute list that requests no attribute.
 const NO_ATTRIBUTES: [&str; 1] = ["1.1"];
+pub(super) const NO_BIND_PASSWORD: &str = "'bind_dn' has no password; set it with 'pveum realm modify'";
 
 impl From<LdapError> for Failure {
     fn from(error: LdapError) -> Self {
@@ -61,7 +62,9 @@ async fn open(realm: &Realm, server: &str) -> Result<Ldap, Failure> {
             LdapError::LdapResult { .. } => {
                 "; the server rejects StartTLS, so give it a certificate or set 'mode'"
             }
-            _ if error.to_string().contains("UnknownIssuer") => "; set 'capath' to its CA",
+            _ if error.to_string().contains("UnknownIssuer") => {
+                "; set 'capath' to its CA, or to its certificate if that is self-signed"
+            }
             _ => "",
         };
         Failure::Unavailable(format!("{error}{remedy}"))
@@ -75,7 +78,7 @@ async fn open(realm: &Realm, server: &str) -> Result<Ldap, Failure> {
             })?;
         }
         (Some(_), None) => {
-            return Err(Failure::unavailable("'bind_dn' has no password; set it with 'pveum realm modify'"));
+            return Err(Failure::unavailable(NO_BIND_PASSWORD));
         }
         // Any response shows that the server does not hang.
         (None, _) => drop(ldap.simple_bind("", "").await?),
@@ -85,7 +88,7 @@ async fn open(realm: &Realm, server: &str) -> Result<Ldap, Failure> {
 
 /// Binds to the first server that works, with the account for searches.
 pub(super) async fn connect(realm: &Realm) -> Result<Ldap, Failure> {
-    realm.check().map_err(Failure::Unavailable)?;
+    realm.check_login().map_err(Failure::Unavailable)?;
     let mut causes = Vec::new();
     for server in ["server1", "server2"].into_iter().filter_map(|key| realm.get(key)) {
         causes.push(match tokio::time::timeout(SERVER_TIMEOUT, open(realm, server)).await {

@@ -37,6 +37,9 @@ const CONCURRENCY: usize = 8;
 /// Deadline of a login's requests to its provider, including their time in the queue.
 pub(crate) const LOGIN_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// By the name of a realm, the cause for which none of its users can log in.
+pub(crate) type Faults = BTreeMap<String, String>;
+
 /// The cause of a failed request to a provider.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Failure {
@@ -122,15 +125,35 @@ impl Providers {
         Ok(String::from_utf8_lossy(&content(self.store.get(path).await?)).into_owned())
     }
 
-    /// The realm with its secret from `priv/realm/`, unless `domains.cfg` has one.
+    /// The realm with the secret from its file, unless `domains.cfg` has one.
     pub(crate) async fn with_secret(&self, realm: &Realm) -> Result<Realm, Error> {
-        let (text, mut realm) = (self.read(&realm.secret_path()).await?, realm.clone());
-        if let Some(secret) =
-            text.trim_start_matches('\u{feff}').lines().next().filter(|line| !line.is_empty())
-        {
-            realm.settings.entry(realm.kind.secret_key().to_owned()).or_insert_with(|| secret.to_owned());
+        let mut realm = realm.clone();
+        for path in realm.secret_paths() {
+            let text = self.read(&path).await?;
+            if let Some(secret) =
+                text.trim_start_matches('\u{feff}').lines().next().filter(|line| !line.is_empty())
+            {
+                realm.settings.entry(realm.kind.secret_key().to_owned()).or_insert_with(|| secret.to_owned());
+                break;
+            }
         }
         Ok(realm)
+    }
+
+    /// The realms whose settings fail every login, with the cause. No provider is contacted.
+    pub(crate) async fn faults(&self, realms: &Realms) -> Faults {
+        let mut faults = Faults::new();
+        for realm in realms.iter().filter(|realm| !realm.kind.is_built_in()) {
+            if let Err(cause) = realm.check_login() {
+                faults.insert(realm.name.clone(), format!("{cause}; correct that with 'pveum realm modify'"));
+            } else if realm.kind == Kind::Ldap
+                && realm.get("bind_dn").is_some()
+                && self.with_secret(realm).await.is_ok_and(|realm| realm.get("password").is_none())
+            {
+                faults.insert(realm.name.clone(), ldap::NO_BIND_PASSWORD.to_owned());
+            }
+        }
+        faults
     }
 
     /// The client for OpenID providers.

@@ -33,7 +33,7 @@ use tonic::{Code, Request, Response, Status};
 
 use self::remote::Client;
 use crate::{
-    auth::{Caller, members::Members},
+    auth::{Caller, ascii_name, members::Members},
     node::LocalNode,
     proxy::remote::Peers,
 };
@@ -99,7 +99,7 @@ fn is_own(caller: &Caller, upid: &Upid) -> bool {
 
 /// Whether the task is that of the user or API token `name`, or of one of that user's tokens.
 pub(crate) fn is_owner(name: &str, upid: &Upid) -> bool {
-    upid.user.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('!'))
+    upid.user.strip_prefix(&*ascii_name(name)).is_some_and(|rest| rest.is_empty() || rest.starts_with('!'))
 }
 
 /// `is_auditor`: the caller has `Sys.Audit` on this node.

@@ -123,7 +123,9 @@ impl AccessControl {
         }
         let words =
             text.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '_' | '-' | '+' | '@'));
-        for word in words.filter(|word| !word.is_empty()) {
+        // A name from a directory can have any other character, as in `o'neil`.
+        let fields = text.split(|c: char| c.is_whitespace() || matches!(c, ':' | ',' | ';'));
+        for word in words.chain(fields.map(owner)).filter(|word| !word.is_empty()) {
             self.mentions.entry(word.to_owned()).or_insert(number);
         }
     }
@@ -148,7 +150,7 @@ impl AccessControl {
     pub fn resolve(&self, name: &str) -> Result<String, NameError> {
         if self.users.contains_key(name)
             && name.contains('@')
-            && name.bytes().all(|byte| byte.is_ascii_graphic())
+            && !name.contains(|c: char| c.is_whitespace() || c.is_control())
         {
             return Ok(name.to_owned());
         }

@@ -169,3 +169,12 @@ proptest! {
         prop_assert_eq!(entries(&config), expected);
     }
 }
+
+#[test]
+fn a_listed_name_from_a_directory_resolves_and_an_invalid_line_restricts_it() {
+    for user in ["jörg@corp", "o'neil@corp"] {
+        assert!(AccessControl::default().resolve(user).is_err(), "{user}");
+        let access = AccessControl::parse(format!("user:{user}:1:\nacl:/:{user}:NoAccess:\n").as_bytes());
+        assert_eq!((access.resolve(user).unwrap().as_str(), access.invalid_line(user)), (user, Some(2)));
+    }
+}

@@ -5,7 +5,7 @@ use super::schema::{
     Values::{Any, Boolean, Form, ListOf, OneOf, Range},
     ignored, implemented, lenient, options, rejected, strict,
 };
-use crate::syntax::property;
+use crate::{syntax::property, users::is_plain};
 
 /// The types of records in `user.cfg`.
 pub static USERS: Schema = strict(&[
@@ -16,6 +16,12 @@ pub static USERS: Schema = strict(&[
     implemented("pool", Any, "its guests and storages get the roles on its path"),
     implemented("token", Any, "an API token, whose secret is in priv/token.cfg"),
 ]);
+
+fn are_sync_attributes(value: &str) -> bool {
+    property::parts(value).all(|part| {
+        matches!(part.key, Some("firstname" | "lastname" | "email" | "comment")) && is_plain(part.value)
+    })
+}
 
 /// `domains.cfg`.
 pub static DOMAINS: SectionSchema = SectionSchema {
@@ -66,8 +72,8 @@ pub static DOMAINS: SectionSchema = SectionSchema {
         ),
         implemented(
             "sync_attributes",
-            Any,
-            "FIELD=ATTRIBUTE pairs for firstname, lastname, email and comment",
+            Form("FIELD=ATTRIBUTE pairs for firstname, lastname, email and comment", are_sync_attributes),
+            "the attributes that a synchronization copies; any other field fails it, but no login",
         ),
         options("sync-defaults-options", None, &REALM_SYNC),
         implemented("issuer-url", Any, "the OpenID provider's issuer"),

@@ -324,7 +324,10 @@ const fn data(paths: &'static str, note: &'static str) -> DataFile {
 pub static DATA: &[DataFile] = &[
     data("priv/shadow.cfg", "password hashes; an invalid or repeated line draws a warning"),
     data("priv/acme/ACCOUNT priv/acme/plugins.cfg", "ACME accounts and plugins; an order validates them"),
-    data("priv/realm/REALM.pw", "a realm's bind password or client secret"),
+    data(
+        "priv/realm/REALM.pw priv/ldap/REALM.pw",
+        "a realm's bind password or client secret; the first path wins",
+    ),
     data("mapping/directory.cfg", "the directories for virtiofsN; a start validates its entry"),
     data("priv/token.cfg", "secrets of API tokens, or their hashes"),
     data("priv/authorized_keys priv/known_hosts", "SSH keys; their options are kept for sshd and ssh"),
