@@ -114,21 +114,31 @@ fn one_function_writes_guest_configurations() {
     assert_eq!(files.map(|file| file.path).collect::<Vec<_>>(), [WRITER], "use Registry::write");
 }
 
+/// The compiler already requires an admission for each write. This keeps an operation from omitting the guest's other conditions.
 #[test]
-fn only_admission_and_the_engine_get_write_access() {
-    assert_eq!(files_with("WriteAccess::new"), ["registry/src/engine/round.rs", "src/admit/mod.rs"]);
+fn only_admit_and_the_engine_get_an_owners_write_access() {
+    assert_eq!(files_with(".write_access("), ["registry/src/engine/round.rs", "src/admit/mod.rs"]);
 }
 
 #[test]
 fn only_a_failover_writes_without_the_guest_lock() {
     let expected = [
-        "registry/src/write/mod.rs",
-        "replication/src/jobs/promote.rs",
+        "registry/src/admission.rs",
         "replication/src/sync/actions.rs",
         "src/ops/migrate/target.rs",
         "src/ops/recover.rs",
     ];
-    assert_eq!(files_with("Writer::Failover"), expected);
+    assert_eq!(files_with(".admit_failover("), expected);
+    assert_eq!(files_with(".admit_takeover("), ["replication/src/jobs/promote.rs", "src/ops/recover.rs"]);
+}
+
+#[test]
+fn no_operation_applies_a_rule_of_the_admission_table_itself() {
+    assert_eq!(files_with("check_config("), ["registry/src/admission.rs", "src/admit/mod.rs"]);
+    assert_eq!(files_with("?.is_listed"), ["src/admit/mod.rs"]);
+    for rule in ["flag(\"protection\")", "Error::Protected(", "Error::Template("] {
+        assert!(files_with(rule).is_empty(), "state an intent instead of {rule}: {:?}", files_with(rule));
+    }
 }
 
 #[test]

@@ -33,6 +33,16 @@ pub(crate) enum Error {
         /// The owner.
         node: String,
     },
+    /// A restore is to replace a guest of another node.
+    #[error(
+        "guest {vmid} already exists on node '{node}', and only that node can replace it; run the restore there, or add '--at {node}'"
+    )]
+    ReplacesElsewhere {
+        /// The guest.
+        vmid: u32,
+        /// The owner.
+        node: String,
+    },
     /// `--node-is-off` names a lease holder that is online.
     #[error(
         "node '{node}' is online: it releases the lease of guest {vmid} as soon as the guest is not running there"
@@ -244,7 +254,7 @@ impl Error {
 
     /// For `map_err`: a configuration of this guest that cannot be parsed.
     pub(crate) fn syntax(vmid: Vmid) -> impl Fn(ConfigError) -> Self {
-        move |source| RegistryError::ConfigSyntax { vmid: vmid.get(), source }.into()
+        move |source| RegistryError::syntax(vmid)(source).into()
     }
 
     /// For `map_err`: why a key of a container cannot take effect.
@@ -288,7 +298,7 @@ impl Error {
             Self::Registry(error) => error.classify(),
             Self::Fencing(error) => error.classify(),
             Self::Replication(error) => error.classify(),
-            Self::GuestExists { vmid: id, node } => {
+            Self::GuestExists { vmid: id, node } | Self::ReplacesElsewhere { vmid: id, node } => {
                 (AlreadyExists, Reason::GuestExists, vec![vmid(id), ("node", node.clone())])
             }
             Self::LeaseHolderOnline { vmid: id, node } | Self::OwnerOnline { vmid: id, node } => {

@@ -13,10 +13,9 @@ pub const MIGRATION_ID: &str = "migrationid";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
     /// Start it.
-    Start {
-        /// It was stopped only for a reboot, a backup or the like, so it waits longer for a network trial.
-        has_run: bool,
-    },
+    Start,
+    /// Start it after it was stopped only for a reboot, a backup or the like. It then waits longer for a network trial.
+    Restart,
     /// Shut it down in order to start it again.
     Reboot,
     /// Ask it to power off.
@@ -27,8 +26,12 @@ pub enum Intent {
     Control,
     /// Connect to its console, its monitor or its agent.
     Observe,
-    /// Change its configuration. That includes adding and deleting volumes and deleting snapshots.
+    /// Change its configuration or its replication jobs. That includes adding and detaching volumes and deleting snapshots.
     Configure,
+    /// Delete some of its disks.
+    DeleteDisks,
+    /// Send snapshots of its disks to a replica.
+    Replicate,
     /// Copy the content of its disks, as a backup, a full clone and a disk move do.
     ReadDisks,
     /// Use its base images for a linked clone.
@@ -43,8 +46,10 @@ pub enum Intent {
     Convert,
     /// Move it to another node.
     Migrate,
-    /// Delete it, or restore a backup over it.
+    /// Delete it.
     Destroy,
+    /// Delete it together with its HA resource, or restore a backup over it. Neither leaves a resource without a guest.
+    Purge,
 }
 
 impl Intent {
@@ -132,6 +137,8 @@ pub enum Condition {
     NetworkTrial,
     /// HA manages it.
     Managed,
+    /// It is an HA resource, possibly an ignored one.
+    Listed,
     /// It is a container whose volumes are mounted on the host, whatever its config lock says.
     Mounted,
     /// It has a config lock.
@@ -144,6 +151,8 @@ pub enum Condition {
     Protected,
     /// It has a synchronous replica.
     Replicated,
+    /// A task has its volumes, another node holds its lease, or a fenced node may still write to them.
+    VolumesInUse,
     /// It is stopped here and managed by HA, but another node still runs it.
     RunsElsewhere,
     /// Its volumes are a replica that has not been reverted to its last complete snapshot since a failover.
@@ -153,8 +162,12 @@ pub enum Condition {
 /// The config locks that the table distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lock {
-    /// `backup` or `clone`, whose operations only read the disks.
-    Read,
+    /// `backup`, whose operation only reads the disks.
+    Backup,
+    /// `clone`, likewise.
+    Clone,
+    /// `suspended`, with which Proxmox VE marks a hibernated VM.
+    Hibernated,
     /// `migrate`.
     Migrate,
     /// `rollback`.
@@ -178,8 +191,8 @@ pub enum Verdict {
 #[must_use]
 pub fn verdict(intent: Intent, condition: Condition, caller: Caller) -> Verdict {
     use Intent::{
-        Configure, Control, Convert, Destroy, LinkDisks, Migrate, Observe, OpenDisks, ReadDisks, Reboot,
-        RollBack, Shutdown, Start, Stop, WriteDisks,
+        Configure, Control, Convert, DeleteDisks, Destroy, LinkDisks, Migrate, Observe, OpenDisks, Purge,
+        ReadDisks, Reboot, Replicate, Restart, RollBack, Shutdown, Start, Stop, WriteDisks,
     };
     use Verdict::{Admit, Reject, Settle};
     let reject_unless = |is_allowed| if is_allowed { Admit } else { Reject };
@@ -187,47 +200,38 @@ pub fn verdict(intent: Intent, condition: Condition, caller: Caller) -> Verdict 
         // These would wait for the end of the suspension. A stop ends it, and changes need the quorum that such a node lacks.
         Condition::Suspended => match intent {
             Reboot | Control | Observe | OpenDisks => Reject,
-            Start { .. }
-            | Shutdown
-            | Stop
-            | Configure
-            | ReadDisks
-            | LinkDisks
-            | WriteDisks
-            | RollBack
-            | Convert
-            | Migrate
-            | Destroy => Admit,
+            Start | Restart | Shutdown | Stop | Configure | DeleteDisks | Replicate | ReadDisks
+            | LinkDisks | WriteDisks | RollBack | Convert | Migrate | Destroy | Purge => Admit,
         },
         Condition::Running => match intent {
-            Start { .. } | Convert | Destroy => Reject,
-            Reboot | Shutdown | Stop | Control | Observe | Configure | ReadDisks | LinkDisks | WriteDisks
-            | RollBack | OpenDisks | Migrate => Admit,
+            Start | Restart | Convert | Destroy | Purge => Reject,
+            Reboot | Shutdown | Stop | Control | Observe | Configure | DeleteDisks | Replicate
+            | ReadDisks | LinkDisks | WriteDisks | RollBack | OpenDisks | Migrate => Admit,
         },
         // A hot plug and the move of a running VM's disk wait too, but without the guest lock, and so after their admission.
         Condition::NetworkTrial => match intent {
-            Start { .. } => Settle,
-            Reboot | Shutdown | Stop | Control | Observe | Configure | ReadDisks | LinkDisks | WriteDisks
-            | RollBack | OpenDisks | Convert | Migrate | Destroy => Admit,
+            Start | Restart => Settle,
+            Reboot | Shutdown | Stop | Control | Observe | Configure | DeleteDisks | Replicate
+            | ReadDisks | LinkDisks | WriteDisks | RollBack | OpenDisks | Convert | Migrate | Destroy
+            | Purge => Admit,
         },
         // HA alone decides where and whether its guests run. After a reboot or a rollback, it starts them again.
         Condition::Managed => match intent {
-            Start { .. } | Shutdown | Stop | Migrate => reject_unless(caller.is_ha()),
-            Reboot | Control | Observe | Configure | ReadDisks | LinkDisks | WriteDisks | RollBack
-            | OpenDisks | Convert | Destroy => Admit,
+            Start | Restart | Shutdown | Stop | Migrate => reject_unless(caller.is_ha()),
+            Reboot | Control | Observe | Configure | DeleteDisks | Replicate | ReadDisks | LinkDisks
+            | WriteDisks | RollBack | OpenDisks | Convert | Destroy | Purge => Admit,
+        },
+        // These would leave an invalid entry in the HA resources.
+        Condition::Listed => match intent {
+            Convert | Destroy => Reject,
+            Start | Restart | Reboot | Shutdown | Stop | Control | Observe | Configure | DeleteDisks
+            | Replicate | ReadDisks | LinkDisks | WriteDisks | RollBack | OpenDisks | Migrate | Purge => {
+                Admit
+            }
         },
         Condition::Mounted => match intent {
-            Start { .. }
-            | Reboot
-            | Configure
-            | ReadDisks
-            | LinkDisks
-            | WriteDisks
-            | RollBack
-            | OpenDisks
-            | Convert
-            | Migrate
-            | Destroy => Reject,
+            Start | Restart | Reboot | Configure | DeleteDisks | Replicate | ReadDisks | LinkDisks
+            | WriteDisks | RollBack | OpenDisks | Convert | Migrate | Destroy | Purge => Reject,
             Shutdown | Stop | Control | Observe => Admit,
         },
         Condition::Locked(lock) => match intent {
@@ -235,76 +239,59 @@ pub fn verdict(intent: Intent, condition: Condition, caller: Caller) -> Verdict 
             Stop => reject_unless(caller.skips_lock() || caller.is_ha()),
             // HA shuts a guest down to move it, and the lock of its previous migration outlasts that migration's commit.
             Shutdown => reject_unless(caller.skips_lock() || caller.is_ha() && lock == Lock::Migrate),
-            LinkDisks => reject_unless(caller.skips_lock() || lock == Lock::Read),
+            LinkDisks => reject_unless(caller.skips_lock() || matches!(lock, Lock::Backup | Lock::Clone)),
+            // Under these locks, the volumes stay what they are.
+            Replicate => {
+                reject_unless(caller.skips_lock() || matches!(lock, Lock::Backup | Lock::Hibernated))
+            }
             // Repeating a rollback completes an interrupted one. Nothing else may be overwritten.
             RollBack => reject_unless(lock == Lock::Rollback),
-            Start { .. }
-            | Reboot
-            | Control
-            | Configure
-            | ReadDisks
-            | WriteDisks
-            | OpenDisks
-            | Convert
-            | Migrate
-            | Destroy => reject_unless(caller.skips_lock()),
+            Start | Restart | Reboot | Control | Configure | DeleteDisks | ReadDisks | WriteDisks
+            | OpenDisks | Convert | Migrate | Destroy | Purge => reject_unless(caller.skips_lock()),
         },
         // The target would get outdated disks, so even a caller that skips the lock is rejected.
         Condition::Migrating => match intent {
-            Start { .. } | ReadDisks | WriteDisks | RollBack | OpenDisks | Convert => Reject,
-            Reboot | Shutdown | Stop | Control | Observe | Configure | LinkDisks | Migrate | Destroy => Admit,
+            Start | Restart | ReadDisks | WriteDisks | RollBack | OpenDisks | Convert => Reject,
+            Reboot | Shutdown | Stop | Control | Observe | Configure | DeleteDisks | Replicate
+            | LinkDisks | Migrate | Destroy | Purge => Admit,
         },
         // A write to a base image would corrupt its linked clones.
         Condition::Template => match intent {
-            Start { .. } | WriteDisks | RollBack | OpenDisks => Reject,
-            Reboot | Shutdown | Stop | Control | Observe | Configure | ReadDisks | LinkDisks | Convert
-            | Migrate | Destroy => Admit,
+            Start | Restart | WriteDisks | RollBack | OpenDisks => Reject,
+            Reboot | Shutdown | Stop | Control | Observe | Configure | DeleteDisks | Replicate
+            | ReadDisks | LinkDisks | Convert | Migrate | Destroy | Purge => Admit,
         },
         Condition::Protected => match intent {
-            Destroy => Reject,
-            Start { .. }
-            | Reboot
-            | Shutdown
-            | Stop
-            | Control
-            | Observe
-            | Configure
-            | ReadDisks
-            | LinkDisks
-            | WriteDisks
-            | RollBack
-            | OpenDisks
-            | Convert
-            | Migrate => Admit,
+            DeleteDisks | Destroy | Purge => Reject,
+            Start | Restart | Reboot | Shutdown | Stop | Control | Observe | Configure | Replicate
+            | ReadDisks | LinkDisks | WriteDisks | RollBack | OpenDisks | Convert | Migrate => Admit,
         },
         // Replication checks the other changes itself, disk by disk, when the configuration is written.
         Condition::Replicated => match intent {
             Convert => Reject,
-            Start { .. }
-            | Reboot
-            | Shutdown
-            | Stop
-            | Control
-            | Observe
-            | Configure
-            | ReadDisks
-            | LinkDisks
-            | WriteDisks
-            | RollBack
-            | OpenDisks
-            | Migrate
-            | Destroy => Admit,
+            Start | Restart | Reboot | Shutdown | Stop | Control | Observe | Configure | DeleteDisks
+            | Replicate | ReadDisks | LinkDisks | WriteDisks | RollBack | OpenDisks | Migrate | Destroy
+            | Purge => Admit,
+        },
+        // A start takes the lease and fences the other node instead, and the other operations leave the file systems closed.
+        Condition::VolumesInUse => match intent {
+            OpenDisks => Reject,
+            Start | Restart | Reboot | Shutdown | Stop | Control | Observe | Configure | DeleteDisks
+            | Replicate | ReadDisks | LinkDisks | WriteDisks | RollBack | Convert | Migrate | Destroy
+            | Purge => Admit,
         },
         // These become a second writer that no image lock keeps out.
         Condition::RunsElsewhere => match intent {
-            Start { .. } | OpenDisks => Reject,
-            Reboot | Shutdown | Stop | Control | Observe | Configure | ReadDisks | LinkDisks | WriteDisks
-            | RollBack | Convert | Migrate | Destroy => Admit,
+            Start | Restart | OpenDisks => Reject,
+            Reboot | Shutdown | Stop | Control | Observe | Configure | DeleteDisks | Replicate
+            | ReadDisks | LinkDisks | WriteDisks | RollBack | Convert | Migrate | Destroy | Purge => Admit,
         },
-        // Until then, the disks can be from different times. A migration settles it when it plans the transfer of the replicas.
+        // Until then, the disks can be from different times. A migration settles it when it plans the transfer of the
+        // replicas, and the scheduler before it starts a run.
         Condition::PendingTakeover => match intent {
-            Start { .. } | ReadDisks | LinkDisks | WriteDisks | RollBack | OpenDisks | Convert => Settle,
-            Reboot | Shutdown | Stop | Control | Observe | Configure | Migrate | Destroy => Admit,
+            Start | Restart | ReadDisks | LinkDisks | WriteDisks | RollBack | OpenDisks | Convert => Settle,
+            Reboot | Shutdown | Stop | Control | Observe | Configure | DeleteDisks | Replicate | Migrate
+            | Destroy | Purge => Admit,
         },
     }
 }
@@ -328,7 +315,9 @@ pub fn check_config(vmid: Vmid, config: &VmConfig, intent: Intent, caller: Calle
     let rejects = |condition| verdict(intent, condition, caller) == Verdict::Reject;
     if let Some(name) = config.lock() {
         let lock = match name {
-            "backup" | "clone" => Lock::Read,
+            "backup" => Lock::Backup,
+            "clone" => Lock::Clone,
+            "suspended" => Lock::Hibernated,
             "migrate" => Lock::Migrate,
             ROLLBACK_LOCK => Lock::Rollback,
             _ => Lock::Other,
@@ -352,13 +341,16 @@ pub fn check_config(vmid: Vmid, config: &VmConfig, intent: Intent, caller: Calle
 mod tests {
     use super::{Condition::*, Intent::*, *};
 
-    const CONDITIONS: [Condition; 15] = [
+    const CONDITIONS: [Condition; 19] = [
         Suspended,
         Running,
         NetworkTrial,
         Managed,
+        Listed,
         Mounted,
-        Locked(Lock::Read),
+        Locked(Lock::Backup),
+        Locked(Lock::Clone),
+        Locked(Lock::Hibernated),
         Locked(Lock::Migrate),
         Locked(Lock::Rollback),
         Locked(Lock::Other),
@@ -366,6 +358,7 @@ mod tests {
         Template,
         Protected,
         Replicated,
+        VolumesInUse,
         RunsElsewhere,
         PendingTakeover,
     ];
@@ -373,24 +366,27 @@ mod tests {
     /// One symbol for each of [`CONDITIONS`]: `.` admits, `s` settles and `x` rejects every caller. `L` admits only a caller
     /// that skips the lock, `H` only HA, and `E` either of them.
     #[rustfmt::skip]
-    const TABLE: [(Intent, &str); 16] = [
-        //                          sus run try HA  mnt  locks    mig tpl pro rep els take
-        (Start { has_run: false }, ".   x   s   H   x   L L L L   x   x   .   .   x   s"),
-        (Start { has_run: true },  ".   x   s   H   x   L L L L   x   x   .   .   x   s"),
-        (Reboot,                   "x   .   .   .   x   L L L L   .   .   .   .   .   ."),
-        (Shutdown,                 ".   .   .   H   .   L E L L   .   .   .   .   .   ."),
-        (Stop,                     ".   .   .   H   .   E E E E   .   .   .   .   .   ."),
-        (Control,                  "x   .   .   .   .   L L L L   .   .   .   .   .   ."),
-        (Observe,                  "x   .   .   .   .   . . . .   .   .   .   .   .   ."),
-        (Configure,                ".   .   .   .   x   L L L L   .   .   .   .   .   ."),
-        (ReadDisks,                ".   .   .   .   x   L L L L   x   .   .   .   .   s"),
-        (LinkDisks,                ".   .   .   .   x   . L L L   .   .   .   .   .   s"),
-        (WriteDisks,               ".   .   .   .   x   L L L L   x   x   .   .   .   s"),
-        (RollBack,                 ".   .   .   .   x   x x . x   x   x   .   .   .   s"),
-        (OpenDisks,                "x   .   .   .   x   L L L L   x   x   .   .   x   s"),
-        (Convert,                  ".   x   .   .   x   L L L L   x   .   .   x   .   s"),
-        (Migrate,                  ".   .   .   H   x   L L L L   .   .   .   .   .   ."),
-        (Destroy,                  ".   x   .   .   x   L L L L   .   .   x   .   .   ."),
+    const TABLE: [(Intent, &str); 19] = [
+        //             sus run try HA  lis mnt locks         mig tpl pro rep use els take
+        (Start,       ".   x   s   H   .   x   L L L L L L   x   x   .   .   .   x   s"),
+        (Restart,     ".   x   s   H   .   x   L L L L L L   x   x   .   .   .   x   s"),
+        (Reboot,      "x   .   .   .   .   x   L L L L L L   .   .   .   .   .   .   ."),
+        (Shutdown,    ".   .   .   H   .   .   L L L E L L   .   .   .   .   .   .   ."),
+        (Stop,        ".   .   .   H   .   .   E E E E E E   .   .   .   .   .   .   ."),
+        (Control,     "x   .   .   .   .   .   L L L L L L   .   .   .   .   .   .   ."),
+        (Observe,     "x   .   .   .   .   .   . . . . . .   .   .   .   .   .   .   ."),
+        (Configure,   ".   .   .   .   .   x   L L L L L L   .   .   .   .   .   .   ."),
+        (DeleteDisks, ".   .   .   .   .   x   L L L L L L   .   .   x   .   .   .   ."),
+        (Replicate,   ".   .   .   .   .   x   . L . L L L   .   .   .   .   .   .   ."),
+        (ReadDisks,   ".   .   .   .   .   x   L L L L L L   x   .   .   .   .   .   s"),
+        (LinkDisks,   ".   .   .   .   .   x   . . L L L L   .   .   .   .   .   .   s"),
+        (WriteDisks,  ".   .   .   .   .   x   L L L L L L   x   x   .   .   .   .   s"),
+        (RollBack,    ".   .   .   .   .   x   x x x x . x   x   x   .   .   .   .   s"),
+        (OpenDisks,   "x   .   .   .   .   x   L L L L L L   x   x   .   .   x   x   s"),
+        (Convert,     ".   x   .   .   x   x   L L L L L L   x   .   .   x   .   .   s"),
+        (Migrate,     ".   .   .   H   .   x   L L L L L L   .   .   .   .   .   .   ."),
+        (Destroy,     ".   x   .   .   x   x   L L L L L L   .   .   x   .   .   .   ."),
+        (Purge,       ".   x   .   .   .   x   L L L L L L   .   .   x   .   .   .   ."),
     ];
 
     #[test]

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use quorate_formats::credentials::secrets;
 
-use crate::{LoadedConfig, Registry};
+use crate::{Error, LoadedConfig, Registry};
 
 /// The SHA-1 of the file. That would let a reader guess a masked secret offline, so a file with a secret has the SHA-1 of its
 /// masked text and its version in the config store.
@@ -16,6 +16,12 @@ impl LoadedConfig {
     /// The digest of the file as it was read.
     pub fn digest(&self) -> String {
         digest(&self.text, self.version)
+    }
+
+    /// Rejects a configuration that differs from the one that the caller has seen. An empty digest matches any.
+    pub fn check_digest(&self, expected: &str) -> Result<(), Error> {
+        let is_same = expected.is_empty() || expected == self.digest();
+        if is_same { Ok(()) } else { Err(Error::DigestMismatch(self.vmid.get())) }
     }
 }
 

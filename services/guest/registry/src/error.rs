@@ -2,6 +2,7 @@
 
 use std::{io, path::PathBuf};
 
+use guest_core::admission::Rejection;
 use guestd_qemu::qmp::QmpError;
 use quorate_daemon::{status, telemetry::chain};
 use quorate_formats::guest::config::ConfigError;
@@ -10,7 +11,6 @@ use tonic::Code;
 
 use crate::MOUNT_LOCK;
 
-pub use guest_core::admission::Rejection;
 pub use guestd_container::Error as ContainerError;
 pub use guestd_host::Error as HostError;
 pub use guestd_qemu::Error as VmError;
@@ -209,14 +209,14 @@ impl Error {
         move |error| HostError::setting(vmid)(error).into()
     }
 
+    /// For `map_err`: a configuration of this guest that cannot be parsed.
+    pub fn syntax(vmid: Vmid) -> impl Fn(ConfigError) -> Self {
+        move |source| Self::ConfigSyntax { vmid: vmid.get(), source }
+    }
+
     /// For `map_err`: a QMP error of this VM.
     pub fn qmp(vmid: Vmid) -> impl Fn(QmpError) -> Self {
         move |source| VmError::qmp(vmid)(source).into()
-    }
-
-    /// For `map_err`: reports a [conflict](Self::conflict) as a concurrent change of this guest's configuration.
-    pub fn modified(vmid: Vmid) -> impl Fn(Self) -> Self {
-        move |error| if error.conflict().is_some() { Self::DigestMismatch(vmid.get()) } else { error }
     }
 
     /// The config store's error, if it has rejected a transaction because a file is not as it was read.
@@ -402,7 +402,7 @@ macro_rules! wrap_errors {
     ($wrapper:ty) => {
         $crate::wrap_errors!(
             $wrapper: Error, VolumeError, VmError, ContainerError, HostError, VolumeIdError, KeyError, ReadError, VmidError,
-            ClientError, Status, Rejection
+            ClientError, Status
         );
 
         impl From<$wrapper> for $crate::error::Status {

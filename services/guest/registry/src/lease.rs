@@ -19,10 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// [`Error::LeaseHeld`]; [`Error::LeaseInvalid`].
 pub async fn stage(registry: &Registry, vmid: Vmid, transaction: &mut Transaction) -> Result<(), Error> {
     registry.store.ensure_dir(lease::DIRECTORY).await?;
-    let (held, version) = holder(registry, vmid).await?;
-    if let Some(node) = held.filter(|node| *node != registry.node) {
-        return Err(Error::LeaseHeld { vmid: vmid.get(), node });
-    }
+    let version = check_not_elsewhere(registry, vmid).await?;
     let ours = Lease { node: registry.node.clone(), since: now() };
     transaction.put(lease::path(vmid), ours.print_started(Some(ours.since)), Some(version));
     Ok(())
@@ -36,6 +33,17 @@ pub async fn holder(registry: &Registry, vmid: Vmid) -> Result<(Option<String>, 
     let Some(file) = registry.store.get(&lease::path(vmid)).await? else { return Ok((None, 0)) };
     let held = Lease::parse(&file.content).map_err(|_| Error::LeaseInvalid(vmid.get()))?;
     Ok((Some(held.node), file.version))
+}
+
+/// The version of a lease that this node holds, or 0 if nobody holds it.
+///
+/// # Errors
+/// [`Error::LeaseHeld`]; [`Error::LeaseInvalid`].
+pub async fn check_not_elsewhere(registry: &Registry, vmid: Vmid) -> Result<u64, Error> {
+    match holder(registry, vmid).await? {
+        (Some(node), _) if node != registry.node => Err(Error::LeaseHeld { vmid: vmid.get(), node }),
+        (_, version) => Ok(version),
+    }
 }
 
 /// Writes the missing lease of a guest that has a process here.

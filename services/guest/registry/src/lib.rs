@@ -7,21 +7,25 @@
 //! |---|---|
 //! | `state.rs` | [`Registry`]: the running guests, their locks, and the notifications of changes |
 //! | `config.rs`, `digest.rs`, `owner.rs` | reading a configuration; its digest; the node that has it |
-//! | `write/`, `pools.rs` | [`Registry::write`], and who may call it; pool membership and ACLs |
+//! | `admission.rs` | the admission of a configuration, without which it cannot be written |
+//! | `write/`, `pools.rs` | [`Registry::write`]; pool membership and ACLs |
 //! | `engine/` | an operation's record, and how it is undone or completed, also after a crash |
 //! | `task.rs`, `tools.rs` | the progress and cancellation of operations; the tools that outlive guestd |
-//! | `lease.rs`, `members.rs`, `offline.rs` | guest leases; the nodes; the guests of a node that is off |
+//! | `lease.rs`, `members.rs`, `offline.rs` | guest leases; the nodes; the proof that a node is off |
+//! | `flush.rs` | the flush of block devices before a snapshot |
 //! | `creation.rs` | when each VMID was last given to a new guest |
 //! | `outages.rs`, `awaited_storages.rs` | the guests that should run and do not; the storages for which a start has to wait |
 //! | `error.rs`, `rpc.rs`, `metrics.rs` | errors; helpers for gRPC services; metrics |
 //! | `testing.rs` | a registry on a fake configd, for unit tests |
 
+mod admission;
 pub mod awaited_storages;
-pub mod config;
+mod config;
 pub mod creation;
 mod digest;
 pub mod engine;
 pub mod error;
+mod flush;
 pub mod lease;
 pub mod members;
 pub mod metrics;
@@ -38,14 +42,15 @@ mod write;
 
 use quorate_types::GuestKind;
 
-pub use guest_core::admission::MIGRATION_ID;
+pub use guest_core::admission::{Caller, Intent, MIGRATION_ID};
 
 pub use self::{
-    config::{CREATE_LOCK, LoadedConfig, MOUNT_LOCK, parse_config},
+    admission::Clearance,
+    config::{CREATE_LOCK, LoadedConfig, MOUNT_LOCK, Read},
     error::Error,
     rpc::{ResponseStream, run_to_completion, stream_task},
     state::Registry,
-    write::{Change, GuestLock, Permissions, Permit, Write, WriteAccess, WriteGuard, Writer},
+    write::{Change, GuestLock, Permissions, Permit, Write, WriteAccess, WriteGuard},
 };
 
 /// The name of the daemon.

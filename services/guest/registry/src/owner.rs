@@ -29,8 +29,7 @@ pub async fn owner(registry: &Registry, vmid: Vmid) -> Result<GetOwnerResponse, 
     };
     // An unparsable configuration must not be reported as unlocked.
     let config = file.map(|file| VmConfig::parse(&file.content)).transpose();
-    let config =
-        config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?.unwrap_or_default();
+    let config = config.map_err(Error::syntax(vmid))?.unwrap_or_default();
     Ok(GetOwnerResponse {
         node,
         migration_id: config.get(MIGRATION_ID).unwrap_or_default().to_owned(),

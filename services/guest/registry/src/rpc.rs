@@ -3,7 +3,8 @@
 use std::{pin::Pin, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use quorate_proto::guest::v1::TaskEvent;
+use quorate_proto::guest::v1::{GuestType, TaskEvent};
+use quorate_types::GuestKind;
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::{Response, Status};
@@ -16,6 +17,16 @@ pub const CHANNEL_CAPACITY: usize = 256;
 
 /// A stream of answers.
 pub type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// A kind of guest, for the API.
+pub fn guest_type(kind: GuestKind) -> GuestType {
+    if kind == GuestKind::Vm { GuestType::VirtualMachine } else { GuestType::Container }
+}
+
+/// A time in Unix seconds, for the API.
+pub fn timestamp(seconds: impl TryInto<i64>) -> prost_types::Timestamp {
+    prost_types::Timestamp { seconds: seconds.try_into().unwrap_or(i64::MAX), nanos: 0 }
+}
 
 /// Finishes the work even if the caller goes away, because nothing would clean up a guest that is half started.
 pub async fn run_to_completion<T: Send + 'static, E: Into<Status> + Send + 'static>(

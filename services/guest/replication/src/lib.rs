@@ -28,9 +28,8 @@ pub mod takeover;
 use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
-use guest_core::admission::{self, Caller, Intent};
 use guestd_fencing::Fencing;
-use guestd_registry::{Registry, run_to_completion};
+use guestd_registry::{Registry, rpc::timestamp, run_to_completion};
 use quorate_daemon::Daemon;
 use quorate_formats::guest::VmConfig;
 use quorate_types::Vmid;
@@ -149,14 +148,4 @@ impl Service {
         let caller = peer::caller(&request)?;
         run_to_completion(handler(self.0.clone(), caller, request.into_inner())).await
     }
-}
-
-/// Rejects a guest whose configuration is locked by an operation.
-fn check_lock(vmid: Vmid, config: &VmConfig) -> Result<()> {
-    Ok(admission::check_config(vmid, config, Intent::Configure, Caller::USER)?)
-}
-
-/// A time in Unix seconds, for the API.
-fn timestamp(unix_time: u64) -> prost_types::Timestamp {
-    prost_types::Timestamp { seconds: unix_time.try_into().unwrap_or(i64::MAX), nanos: 0 }
 }

@@ -35,12 +35,11 @@ pub async fn plan(
 /// `copied` maps the volumes that were copied to their IDs on the target. The caller holds the guest lock.
 pub async fn records(
     replication: &Replication,
-    vmid: Vmid,
-    (id, target): (&str, &str),
     loaded: &LoadedConfig,
+    (id, target): (&str, &str),
     copied: &HashMap<String, String>,
 ) -> Result<Transaction> {
-    let mut records = Transaction::default();
+    let (vmid, mut records) = (loaded.vmid, Transaction::default());
     if loaded.kind == GuestKind::Vm {
         sync::ops::migration::commit(replication, vmid, (id, target), (&loaded.config, copied), &mut records)
             .await?;

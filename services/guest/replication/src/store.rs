@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use guestd_registry::{Error as GuestError, LoadedConfig, Registry, parse_config};
-use guestd_volumes::Placement;
+pub(crate) use guestd_registry::Read;
+use guestd_registry::{Error as GuestError, LoadedConfig, Registry};
 use quorate_client::{Transaction, quorum};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
@@ -13,7 +13,7 @@ use quorate_formats::{
     paths::REPLICATION_CFG,
     replication::{self, Config, Mode, Selection, promotion::Cluster, scheduled, sync},
 };
-use quorate_types::{GuestKind, Reason, Vmid};
+use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
 use crate::{Error, Result, error::rejected};
@@ -26,25 +26,9 @@ pub(crate) struct Stored<T> {
     pub(crate) version: u64,
 }
 
-/// How recent a read must be.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Read {
-    /// From this node's copy of the store. That suffices for a status, or after a linearizable read of another file.
-    Local,
-    /// Linearizable, which requires quorum.
-    Latest,
-}
-
-async fn read(registry: &Registry, path: &str, how: Read) -> Result<Option<quorate_client::File>> {
-    Ok(match how {
-        Read::Local => registry.store.get(path).await?,
-        Read::Latest => registry.store.get_linearizable(path).await?,
-    })
-}
-
 /// `replication.cfg`.
 pub(crate) async fn jobs(registry: &Registry, how: Read) -> Result<Stored<Config>> {
-    let Some(file) = read(registry, REPLICATION_CFG, how).await? else {
+    let Some(file) = registry.read(REPLICATION_CFG, how).await? else {
         return Ok(Stored { value: Config::default(), version: 0 });
     };
     Ok(Stored { value: parse_jobs(&file.content)?, version: file.version })
@@ -74,17 +58,9 @@ pub(crate) async fn recorded_guests(registry: &Registry, mode: Mode) -> Result<B
     Ok(registry.store.names(&directory).await?.iter().filter_map(guest).collect())
 }
 
-/// The placement and the configuration of a guest on any node.
-pub(crate) async fn guest(registry: &Registry, vmid: Vmid) -> Result<(Placement, LoadedConfig)> {
-    // The guest can migrate between the two reads.
-    for _ in 0..3 {
-        let placement = registry.placement(vmid).await?.ok_or(GuestError::GuestUnknown(vmid.get()))?;
-        if let Some(file) = registry.store.get(&placement.config_path(vmid)).await? {
-            let loaded = parse_config(vmid, GuestKind::of_index(&placement.kind), file)?;
-            return Ok((placement, loaded));
-        }
-    }
-    Err(GuestError::DigestMismatch(vmid.get()).into())
+/// The configuration of a guest on any node.
+pub(crate) async fn guest(registry: &Registry, vmid: Vmid) -> Result<LoadedConfig> {
+    Ok(registry.find_config(vmid, Read::Local).await?.ok_or(GuestError::GuestUnknown(vmid.get()))?)
 }
 
 /// The configuration of a guest of this node; `None` if another node owns the guest, or if it does not exist.
@@ -122,7 +98,7 @@ async fn record<T>(
     parse: fn(&str, &[u8]) -> Result<T, quorate_state::Error>,
 ) -> Result<Option<Stored<T>>> {
     let path = replication::path(mode, vmid);
-    let Some(file) = read(registry, &path, how).await? else { return Ok(None) };
+    let Some(file) = registry.read(&path, how).await? else { return Ok(None) };
     let value = parse(&path, &file.content).map_err(|error| match error {
         quorate_state::Error::Newer(newer) => rejected(vmid, Reason::StateFormatNewer, newer),
         error => {

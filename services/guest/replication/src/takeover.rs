@@ -1,9 +1,9 @@
 //! Promotes this node's replica in a takeover that an operator has requested. The rules are those of HA's takeovers.
 
-use guestd_registry::Registry;
+use guestd_registry::{LoadedConfig, Registry};
 use quorate_client::Transaction;
 use quorate_daemon::clock;
-use quorate_formats::{guest::VmConfig, replication::promotion};
+use quorate_formats::replication::promotion;
 use quorate_types::Vmid;
 
 use crate::{
@@ -23,21 +23,21 @@ pub async fn is_synchronous(registry: &Registry, vmid: Vmid) -> Result<bool> {
     Ok(store::sync_record(registry, vmid, Read::Local).await?.is_some())
 }
 
-/// Adds the change of the guest's record to the transaction that takes it from `owner`. `None` if no replica is involved.
+/// Adds the change of the guest's record to the transaction that takes it from its owner. `None` if no replica is involved.
 /// Call this after a linearizable read.
 pub async fn promote(
     registry: &Registry,
-    (vmid, config): (Vmid, &VmConfig),
-    owner: &str,
+    guest: &LoadedConfig,
     transaction: &mut Transaction,
 ) -> Result<Option<Promoted>> {
+    let (vmid, owner) = (guest.vmid, guest.node.as_str());
     let sync = store::sync_record(registry, vmid, Read::Local).await?;
     let scheduled = store::scheduled_record(registry, vmid, Read::Local).await?;
     if sync.is_none() && scheduled.is_none() {
         return Ok(None);
     }
     let (selection, cluster) =
-        (store::selection(registry, vmid, config).await?, store::cluster(registry).await?);
+        (store::selection(registry, vmid, &guest.config).await?, store::cluster(registry).await?);
     let needs_replica = selection.check_within(&[].into()).is_err();
     let (node, now) = (registry.node.as_str(), clock::now());
     let reject = |rejection: promotion::Rejection| {

@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use engine_core::{PartialFile, Record, Snapshot};
 use guestd_fencing::HaState;
 use guestd_registry::{
-    Change, GuestLock, LoadedConfig, Permissions, Write, WriteAccess, Writer,
+    Change, Clearance, GuestLock, LoadedConfig, Permissions, Write, WriteAccess,
     engine::{self, Operation, Report},
 };
 use guestd_replication::guard;
@@ -13,7 +13,7 @@ use quorate_client::Transaction;
 use quorate_formats::guest::{VmConfig, VolumeId};
 use quorate_types::{GuestKind, Vmid};
 
-use super::{Caller, Intent, Request, admit, write, write_access};
+use super::{Caller, Intent, Request, admit, write_access};
 use crate::{
     error::{Error, RegistryError},
     guests::Guests,
@@ -32,6 +32,7 @@ pub(super) enum HeldLock<'a> {
 pub(crate) struct Admitted<'a> {
     pub(super) request: Request<'a>,
     pub(super) loaded: LoadedConfig,
+    pub(super) clearance: Clearance,
     pub(super) lock: HeldLock<'a>,
 }
 
@@ -39,7 +40,6 @@ pub(crate) struct Admitted<'a> {
 #[must_use]
 pub(crate) struct Released<'a> {
     guests: &'a Guests,
-    vmid: Vmid,
     /// The configuration at the time of the release.
     pub(crate) loaded: LoadedConfig,
 }
@@ -48,7 +48,7 @@ impl<'a> Released<'a> {
     /// Takes the guest lock again, and reads the latest configuration. The config lock is no obstacle, as it is the operation's
     /// own. If the operator has removed that lock meanwhile, the operation's commit fails.
     pub(crate) async fn readmit(&self) -> Result<Admitted<'a>, Error> {
-        admit(self.guests, (self.vmid, self.loaded.kind), Intent::Configure, Caller::Recovery).await
+        admit(self.guests, (self.loaded.vmid, self.loaded.kind), Intent::Configure, Caller::Recovery).await
     }
 }
 
@@ -92,7 +92,8 @@ impl<'a> Admitted<'a> {
     pub(crate) async fn widen(&mut self, intent: Intent, caller: Caller) -> Result<(), Error> {
         (self.request.intent, self.request.caller) = (intent, caller);
         self.request.examine_node().await?;
-        self.request.examine_guest(&self.loaded).await
+        self.clearance = self.request.examine_guest(&self.loaded).await?;
+        Ok(())
     }
 
     /// Reads the latest configuration.
@@ -103,7 +104,7 @@ impl<'a> Admitted<'a> {
 
     /// Gives up the guest lock. Set a config [lock](Self::lock) first, which keeps other operations away meanwhile.
     pub(crate) fn release(self) -> Released<'a> {
-        Released { guests: self.guests(), vmid: self.vmid(), loaded: self.loaded }
+        Released { guests: self.guests(), loaded: self.loaded }
     }
 
     /// Has the engine undo or complete an operation without giving up the guest lock in between. If that lock is only lent, this
@@ -130,9 +131,7 @@ impl<'a> Admitted<'a> {
     /// unchanged configuration, only the version is checked, so that a file that was edited by hand keeps its form.
     pub(crate) async fn save_with(&self, others: Transaction) -> Result<(), Error> {
         if self.is_unchanged() {
-            let access = self.access();
-            return write(self.guests(), Write::new(Writer::Owner(&access), self, Change::Keep).with(others))
-                .await;
+            return self.store(self.access().write(self, Change::Keep).with(others)).await;
         }
         let operation = self.guests().volumes.journal.begin(self.vmid());
         self.write(&operation, operation.record(), others).await
@@ -196,7 +195,7 @@ impl<'a> Admitted<'a> {
     /// Gives the guest to another node, in one transaction with `others`. Returns the store's new version.
     pub(crate) async fn move_to(&self, to: &str, others: Transaction) -> Result<u64, RegistryError> {
         let (access, change) = (self.access(), Change::Move { to, config: Some(&self.config) });
-        self.guests().write(Write::new(Writer::Owner(&access), self, change).with(others)).await
+        self.guests().write(access.write(self, change).with(others)).await
     }
 
     /// Deletes the guest with its permissions, in one transaction with `others`. The engine then deletes `volumes`.
@@ -207,14 +206,9 @@ impl<'a> Admitted<'a> {
         others: Transaction,
     ) -> Result<(), Error> {
         let (access, next) = (self.access(), operation.record().committed(&VmConfig::default(), volumes));
-        let deletion = Write::new(Writer::Owner(&access), self, Change::Delete).with(others);
+        let deletion = access.write(self, Change::Delete).with(others);
         self.guests().write(deletion.recording(operation, next).permissions(Permissions::Drop)).await?;
         Ok(())
-    }
-
-    /// Rejects a configuration that differs from the one that the caller has seen. An empty digest matches any.
-    pub(crate) fn check_digest(&self, expected: &str) -> Result<(), Error> {
-        super::check_digest(self.vmid(), self, expected)
     }
 
     /// The digest of the configuration that was just written.
@@ -222,26 +216,20 @@ impl<'a> Admitted<'a> {
         self.guests().written_digest(&self.path(), &self.config.to_string()).await
     }
 
-    fn path(&self) -> String {
-        self.guests().config_path(self.kind, self.vmid())
-    }
-
     fn is_unchanged(&self) -> bool {
         VmConfig::parse(&self.text).is_ok_and(|stored| stored == self.config)
     }
 
     async fn write(&self, operation: &Operation, next: Record, others: Transaction) -> Result<(), Error> {
-        write(
-            self.guests(),
-            self.access().replace(self, &self.config).with(others).recording(operation, next),
-        )
-        .await
+        self.store(self.access().save(self).with(others).recording(operation, next)).await
+    }
+
+    async fn store(&self, write: Write<'_>) -> Result<(), Error> {
+        Ok(self.guests().store_config(write).await?)
     }
 
     fn access(&self) -> WriteAccess {
-        let intent = self.request.intent;
-        assert!(intent.needs_quorum(), "{intent:?} is admitted without the checks that a write needs");
-        write_access(self.guests(), self.guest_lock().clone())
+        write_access(self.guests(), self.clearance, self.guest_lock().clone())
     }
 }
 

@@ -13,18 +13,21 @@ mod reservation;
 #[cfg(test)]
 mod tests;
 
-use guest_core::admission::{Condition, Verdict, verdict};
-use guestd_container::host_mount;
+use guest_core::admission::{Condition, Verdict, check_config, verdict};
 use guestd_fencing::HaState;
-use guestd_registry::{GuestLock, LoadedConfig, MOUNT_LOCK, Write, WriteAccess};
+use guestd_registry::{Clearance, GuestLock, LoadedConfig, WriteAccess, lease};
 use guestd_replication::guard;
 use quorate_daemon::{network_interlock::Announcement, status};
-use quorate_formats::guest::creation::{self, Creation};
+use quorate_formats::guest::{
+    VmConfig,
+    container::ROOTFS,
+    creation::{self, Creation},
+};
 use quorate_task::SeenGuests;
 use quorate_types::{GuestKind, Reason, Vmid};
 use tonic::Code;
 
-pub(crate) use guest_core::admission::{Caller, Intent, check_config};
+pub(crate) use guest_core::admission::{Caller, Intent};
 
 use self::admitted::HeldLock;
 pub(crate) use self::{
@@ -82,7 +85,7 @@ pub(crate) async fn admit_holding<'a>(
 /// configuration. Keep the result until that QEMU is registered.
 pub(crate) async fn admit_incoming(guests: &Guests, vmid: Vmid) -> Result<impl Send + use<>, Error> {
     let lock = guests.lock_guest(vmid).await;
-    let mut request = Request::new(guests, vmid.into(), Intent::Start { has_run: false }, Caller::Recovery);
+    let mut request = Request::new(guests, vmid.into(), Intent::Start, Caller::Recovery);
     request.examine(&[Condition::Running, Condition::NetworkTrial]).await?;
     Ok((lock, request.no_trial))
 }
@@ -98,10 +101,12 @@ pub(crate) async fn check(
     caller: Caller,
 ) -> Result<LoadedConfig, Error> {
     let mut request = Request::new(guests, target.into(), intent, caller);
-    request.examine(&[Condition::Suspended, Condition::Managed, Condition::Mounted]).await?;
+    request
+        .examine(&[Condition::Suspended, Condition::Managed, Condition::Listed, Condition::Mounted])
+        .await?;
     let loaded = request.load().await?;
     request.examine(&[Condition::Running]).await?;
-    check_config(request.vmid, &loaded.config, intent, caller)?;
+    loaded.admit(intent, caller)?;
     Ok(loaded)
 }
 
@@ -117,18 +122,26 @@ pub(crate) async fn check_early(
         .await
 }
 
-/// Rejects a configuration that differs from the one that the caller has seen. An empty digest matches any.
-pub(crate) fn check_digest(vmid: Vmid, loaded: &LoadedConfig, expected: &str) -> Result<(), Error> {
-    if expected.is_empty() || expected == loaded.digest() {
-        Ok(())
-    } else {
-        Err(RegistryError::DigestMismatch(vmid.get()).into())
-    }
+/// Like [`check`], for a request that first has the guest stopped or is passed on to HA. It therefore ignores whether the guest
+/// runs, and whether HA manages it.
+pub(crate) async fn check_ahead(
+    guests: &Guests,
+    vmid: Vmid,
+    intent: Intent,
+    caller: Caller,
+) -> Result<LoadedConfig, Error> {
+    let mut request = Request::new(guests, vmid.into(), intent, caller);
+    let loaded = request.load().await?;
+    loaded.admit(intent, caller)?;
+    request.examine(&[Condition::Listed]).await?;
+    Ok(loaded)
 }
 
-/// Rejects a request that would leave an invalid entry in the HA resources, even an ignored one.
-pub(crate) async fn check_not_ha_resource(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
-    if guests.fencing.state_of(vmid).await?.is_listed { Err(Error::HaManaged(vmid.get())) } else { Ok(()) }
+/// Rejects a configuration with which a later start would not be admitted. A config lock ends, so it is no obstacle.
+pub(crate) fn check_later_start(vmid: Vmid, config: &VmConfig) -> Result<(), RegistryError> {
+    let mut unlocked = config.clone();
+    unlocked.remove("lock");
+    Ok(check_config(vmid, &unlocked, Intent::Start, Caller::USER)?)
 }
 
 /// An operation that asks for admission, with what has been found out about its guest.
@@ -151,26 +164,27 @@ impl<'a> Request<'a> {
     async fn admit(mut self, lock: HeldLock<'a>) -> Result<Admitted<'a>, Error> {
         self.examine_node().await?;
         let loaded = self.load().await?;
-        self.examine_guest(&loaded).await?;
-        Ok(Admitted { request: self, loaded, lock })
+        let clearance = self.examine_guest(&loaded).await?;
+        Ok(Admitted { request: self, loaded, clearance, lock })
     }
 
     /// Examines the conditions that are reported even without quorum.
     async fn examine_node(&mut self) -> Result<(), Error> {
-        use Condition::{Managed, Mounted, NetworkTrial, Running, Suspended};
+        use Condition::{Listed, Managed, Mounted, NetworkTrial, Running, Suspended};
         // The start of a running guest neither waits for a trial nor is passed on to HA.
-        if matches!(self.intent, Intent::Start { .. }) {
+        if matches!(self.intent, Intent::Start | Intent::Restart) {
             self.examine(&[Running]).await?;
         }
-        self.examine(&[Suspended, NetworkTrial, Managed, Mounted]).await
+        self.examine(&[Suspended, NetworkTrial, Managed, Listed, Mounted]).await
     }
 
     /// Examines the other conditions. A takeover reverts volumes, so it comes after every rejection.
-    async fn examine_guest(&mut self, loaded: &LoadedConfig) -> Result<(), Error> {
-        use Condition::{PendingTakeover, Replicated, Running, RunsElsewhere};
+    async fn examine_guest(&mut self, loaded: &LoadedConfig) -> Result<Clearance, Error> {
+        use Condition::{PendingTakeover, Replicated, Running, RunsElsewhere, VolumesInUse};
         self.examine(&[Running]).await?;
-        check_config(self.vmid, &loaded.config, self.intent, self.caller)?;
-        self.examine(&[Replicated, RunsElsewhere, PendingTakeover]).await
+        let clearance = loaded.admit(self.intent, self.caller)?;
+        self.examine(&[Replicated, RunsElsewhere, VolumesInUse, PendingTakeover]).await?;
+        Ok(clearance)
     }
 
     async fn load(&self) -> Result<LoadedConfig, Error> {
@@ -179,12 +193,7 @@ impl<'a> Request<'a> {
             false => self.guests.load_config(self.vmid).await?,
         };
         self.check_incarnation().await?;
-        match self.kind {
-            Some(kind) if kind != loaded.kind => {
-                Err(RegistryError::WrongGuestType { vmid: self.vmid.get(), is: loaded.kind }.into())
-            }
-            _ => Ok(loaded),
-        }
+        Ok(loaded.require(self.kind)?)
     }
 
     /// Rejects a request for an earlier guest with this VMID. The gateway has checked that, but the request may have waited for
@@ -241,15 +250,14 @@ impl<'a> Request<'a> {
                 Ok(())
             }
             Condition::Managed => reject_if(self.ha().await?.is_managed, Error::HaManaged(vmid.get())),
-            Condition::Mounted => {
-                let locked = RegistryError::Locked { vmid: vmid.get(), lock: MOUNT_LOCK.to_owned() }.into();
-                reject_if(host_mount::is_mounted(&guests.storages.node, vmid), locked)
-            }
+            Condition::Listed => reject_if(self.ha().await?.is_listed, Error::HaManaged(vmid.get())),
+            Condition::Mounted => Ok(guests.check_not_mounted(vmid)?),
+            Condition::VolumesInUse => check_volumes_idle(guests, vmid).await,
             Condition::Replicated => Ok(guard::reject(guests, vmid, "it cannot become a template").await?),
             Condition::RunsElsewhere if guests.is_running(vmid) => Ok(()),
             Condition::RunsElsewhere => Ok(guests.fencing.check_no_instance(vmid, self.ha().await?).await?),
             Condition::PendingTakeover => Ok(guard::settle_takeover(&guests.replication, vmid).await?),
-            // `check_config` finds these in the configuration.
+            // `LoadedConfig::admit` finds these in the configuration.
             Condition::Locked(_) | Condition::Migrating | Condition::Template | Condition::Protected => {
                 Ok(())
             }
@@ -257,13 +265,23 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Has each write under this guest lock pass replication's guard.
-fn write_access(guests: &Guests, guest_lock: GuestLock) -> WriteAccess {
-    WriteAccess::new(guest_lock, guests.replication.clone())
+async fn check_volumes_idle(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    if guests.tasks.is_busy(vmid) {
+        return Err(RegistryError::TaskRunning(vmid.get()).into());
+    }
+    lease::check_not_elsewhere(guests, vmid).await?;
+    if !guests.is_running(vmid)
+        && let Some(node) = guests.fencing.late_writer(vmid).await?
+    {
+        let reason = format!(
+            "the fenced node '{node}' may still write to it; start the container once, which prevents that"
+        );
+        return Err(Error::container(vmid, ROOTFS)(reason));
+    }
+    Ok(())
 }
 
-/// Commits a write, and reports each conflict as a concurrent change of the configuration.
-async fn write(guests: &Guests, write: Write<'_>) -> Result<(), Error> {
-    let modified = RegistryError::modified(write.vmid());
-    Ok(guests.write(write).await.map(drop).map_err(modified)?)
+/// Has each write under this guest lock pass replication's guard.
+fn write_access(guests: &Guests, clearance: Clearance, guest_lock: GuestLock) -> WriteAccess {
+    clearance.write_access(guest_lock, guests.replication.clone())
 }

@@ -1,7 +1,7 @@
 //! The VMID of a guest that is being created, restored or cloned.
 
 use guestd_registry::{
-    CREATE_LOCK, LoadedConfig, Permissions, creation,
+    CREATE_LOCK, Change, Clearance, LoadedConfig, Permissions, creation,
     engine::{self, Operation},
 };
 use guestd_replication::destroy::forget_guest;
@@ -14,7 +14,7 @@ use quorate_formats::{
 use quorate_types::{GuestKind, Vmid};
 use tonic::Code;
 
-use super::{Caller, Intent, admit_holding, write, write_access};
+use super::{Caller, Intent, admit_holding, write_access};
 use crate::{
     checks::firewall,
     error::{Error, RegistryError},
@@ -29,6 +29,7 @@ pub(crate) struct Reservation<'a> {
     /// The guest that is replaced.
     pub(crate) old: Option<VmConfig>,
     placeholder: LoadedConfig,
+    clearance: Clearance,
     /// The pool that it joins; empty for none.
     pool: &'a str,
     /// Its firewall file.
@@ -50,23 +51,37 @@ impl<'a> Reservation<'a> {
         let exists = |node| Error::GuestExists { vmid: vmid.get(), node };
         guests.check_pool(pool).await?;
         let guest_lock = guests.lock_guest(vmid).await;
-        let mut placeholder = match guests.placement(vmid).await? {
+        let (clearance, mut placeholder) = match guests.placement(vmid).await? {
             None => {
                 guests.store.ensure_dir(&paths::guest_directory(&guests.node, kind)).await?;
-                LoadedConfig { kind, config: VmConfig::default(), text: bytes::Bytes::new(), version: 0 }
+                let vacant = LoadedConfig::vacant(vmid, &guests.node, kind);
+                (vacant.admit(Intent::Configure, Caller::USER)?, vacant)
             }
-            Some(placement) if !force || placement.node != guests.node => return Err(exists(placement.node)),
+            Some(placement) if !force => return Err(exists(placement.node)),
+            Some(placement) if placement.node != guests.node => {
+                return Err(Error::ReplacesElsewhere { vmid: vmid.get(), node: placement.node });
+            }
             Some(_) => {
-                admit_holding(guests, (vmid, kind), &guest_lock, Intent::Destroy, Caller::USER).await?.loaded
+                let old =
+                    admit_holding(guests, (vmid, kind), &guest_lock, Intent::Purge, Caller::USER).await?;
+                (old.clearance, old.loaded)
             }
         };
         let old = (placeholder.version != 0).then(|| placeholder.config.clone());
         // configd rejects a VMID that any node uses, so the first writer wins.
-        let access = write_access(guests, guest_lock);
+        let access = write_access(guests, clearance, guest_lock);
         match engine::lock(guests, &access, operation, &mut placeholder, CREATE_LOCK, |_| ()).await {
-            Ok(()) => {
-                Ok(Self { guests, operation, vmid, old, placeholder, pool, rules: None, is_continued: false })
-            }
+            Ok(()) => Ok(Self {
+                guests,
+                operation,
+                vmid,
+                old,
+                placeholder,
+                clearance,
+                pool,
+                rules: None,
+                is_continued: false,
+            }),
             Err(RegistryError::DigestMismatch(_)) => Err(exists(guests.node.clone())),
             Err(RegistryError::ConfigStore(status)) if status.code() == Code::AlreadyExists => {
                 let owner = guests.placement(vmid).await.ok().flatten();
@@ -106,7 +121,7 @@ impl<'a> Reservation<'a> {
         }
         // Before the commit, so that no crash leaves the guest without backups.
         self.end_stale_exclusions().await?;
-        let access = write_access(guests, guests.lock_guest(self.vmid).await);
+        let access = write_access(guests, self.clearance, guests.lock_guest(self.vmid).await);
         let mut others = Transaction::default();
         if let Some(rules) = &self.rules {
             firewall::install_rules(guests, self.vmid, rules, &mut others).await?;
@@ -121,7 +136,8 @@ impl<'a> Reservation<'a> {
         // The rest of this request, such as a start, is meant for the new guest.
         quorate_task::SeenGuests::current().forget(self.vmid);
         let next = operation.record().committed(config, replaced);
-        let commit = access.replace(placeholder, config).with(others).recording(operation, next);
-        write(guests, commit.permissions(Permissions::Join(self.pool))).await
+        let commit =
+            access.write(placeholder, Change::Replace(config)).with(others).recording(operation, next);
+        Ok(guests.store_config(commit.permissions(Permissions::Join(self.pool))).await?)
     }
 }

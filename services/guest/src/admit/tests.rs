@@ -124,3 +124,35 @@ async fn a_request_does_not_reach_a_guest_that_was_replaced_unless_it_has_replac
     let stale = seen().scope(async { quorate_task::inherit(configure()).await }).await;
     assert!(status::has_reason(&stale.unwrap_err().into(), Reason::GuestReplaced));
 }
+
+#[tokio::test]
+async fn a_protected_guest_can_be_configured_but_keeps_its_disks() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    configd.put(HERE, "protection: 1\n");
+    let mut guest = admit(&guests, vmid(), Intent::Configure, Caller::user(true)).await.unwrap();
+    let widened = guest.widen(Intent::DeleteDisks, Caller::user(true)).await;
+    assert!(matches!(widened, Err(Error::Registry(RegistryError::Protected(100)))), "{widened:?}");
+}
+
+#[tokio::test]
+async fn even_an_ignored_ha_resource_becomes_no_template_and_is_destroyed_only_with_its_entry() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    configd.put(HERE, "memory: 16\n");
+    configd.put(resources::PATH, "vm: 100\n\tstate ignored\n");
+    for intent in [Intent::Convert, Intent::Destroy] {
+        let rejected = admit(&guests, vmid(), intent, Caller::USER).await.err();
+        assert!(matches!(rejected, Some(Error::HaManaged(100))), "{intent:?}: {rejected:?}");
+        assert!(matches!(
+            check_ahead(&guests, vmid(), intent, Caller::USER).await,
+            Err(Error::HaManaged(100))
+        ));
+    }
+    admit(&guests, vmid(), Intent::Purge, Caller::USER).await.unwrap();
+
+    let entries = vec![quorate_proto::guest::v1::ConfigEntry { key: "template".into(), value: "1".into() }];
+    let request = quorate_proto::guest::v1::SetConfigRequest { entries, ..Default::default() };
+    let set = crate::ops::configure::change::set_config(&guests, vmid(), &request).await;
+    assert!(matches!(set, Err(Error::HaManaged(100))), "{set:?}");
+}

@@ -187,19 +187,14 @@ impl Access {
         checked.map_err(operator_only)
     }
 
-    /// Checks the state of a locked container that is cloned.
-    pub(crate) fn check_container_clone(self, vmid: Vmid, original: &VmConfig) -> Result<(), Error> {
-        match self {
-            Self::Full => Ok(()),
-            Self::Session => session::check_container_clone(vmid, original).map_err(operator_only),
-        }
-    }
-
-    /// Checks the locked configuration of a VM that is cloned.
-    pub(crate) fn check_clone(self, vmid: Vmid, original: &VmConfig) -> Result<(), Error> {
-        match self {
-            Self::Full => Ok(()),
-            Self::Session => session::check_clone(vmid, original).map_err(operator_only),
+    /// Checks the locked configuration of a guest that is cloned.
+    pub(crate) fn check_clone(self, kind: GuestKind, vmid: Vmid, original: &VmConfig) -> Result<(), Error> {
+        match (self, kind) {
+            (Self::Full, _) => Ok(()),
+            (_, GuestKind::Vm) => session::check_clone(vmid, original).map_err(operator_only),
+            (_, GuestKind::Container) => {
+                session::check_container_clone(vmid, original).map_err(operator_only)
+            }
         }
     }
 

@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) fn wait_of(intent: Intent, caller: Caller) -> Duration {
     match intent {
         _ if caller.is_ha() => HA_WAIT,
-        Intent::Start { has_run: true } => RESTART_WAIT,
+        Intent::Restart => RESTART_WAIT,
         _ => WAIT,
     }
 }

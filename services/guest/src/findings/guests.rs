@@ -31,7 +31,7 @@ pub(super) async fn down(guests: &Guests) -> Result<Vec<Finding>, Error> {
             guests.outages.end(vmid);
             continue;
         };
-        let program = if kind == GuestKind::Vm { "qm" } else { "pct" };
+        let program = guestd_registry::tool(kind);
         let reason = format!("guest {vmid} is not running: {}", outage.cause);
         let remedy = format!(
             "remove the cause, then run '{program} start {vmid}' on its node; if it should stay off, run '{program} stop {vmid}'"

@@ -7,12 +7,12 @@ use tonic::{Request, Response, Status};
 
 use super::{ResponseStream, Service, optional_vmid, stream_task, vmid};
 use crate::{
-    checks::{access::Access, earlier_guests::administers},
+    checks::access::Access,
     error::Error,
     guests::Task,
     jobs::{one_time::check_notification, single},
     ops::{
-        backup::{archives, earlier_guests},
+        backup::archives,
         clone,
         disk::{import::import_disk, move_disk::move_disk},
         restore,
@@ -115,15 +115,7 @@ impl BackupService for Service {
     ) -> Result<Response<api::ListArchivesResponse>, Status> {
         let (access, request) = (Access::of(&request), request.into_inner());
         let only = optional_vmid(request.vmid)?;
-        let mut archives = archives::list(&self.guests, &request.storage, only).await?;
-        let ids = archives.iter().map(|one| one.volume_id.clone()).collect();
-        let earlier = earlier_guests::archives(&self.guests, &request.storage, ids).await?;
-        if !earlier.is_empty() && !administers(&self.guests, access, &request.storage).await? {
-            archives.retain(|one| !earlier.contains(&one.volume_id));
-        }
-        for one in &mut archives {
-            one.of_earlier_guest = earlier.contains(&one.volume_id);
-        }
+        let archives = archives::list(&self.guests, access, &request.storage, only).await?;
         let (archives, next_page_token) =
             quorate_daemon::page::page(archives, request.page_size, &request.page_token, |one| {
                 one.volume_id.clone()

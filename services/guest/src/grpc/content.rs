@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{ResponseStream, Service, optional_vmid, run_to_completion, stream_download};
 use crate::{
-    checks::{access::Access, earlier_guests::administers},
+    checks::access::Access,
     ops::{backup::earlier_guests, disk::free},
 };
 
@@ -20,15 +20,7 @@ impl ContentService for Service {
         let access = Access::of(&request);
         let api::ListContentRequest { storage, content, vmid, page_size, page_token } = request.into_inner();
         let vmid = optional_vmid(vmid)?;
-        let mut contents = self.guests.contents.list_content(&storage, &content, vmid).await?;
-        let ids = contents.iter().map(|one| one.volume_id.clone()).collect();
-        let earlier = earlier_guests::archives(&self.guests, &storage, ids).await?;
-        if !earlier.is_empty() && !administers(&self.guests, access, &storage).await? {
-            contents.retain(|one| !earlier.contains(&one.volume_id));
-        }
-        for one in &mut contents {
-            one.of_earlier_guest = earlier.contains(&one.volume_id);
-        }
+        let contents = earlier_guests::list_content(&self.guests, access, &storage, &content, vmid).await?;
         let (contents, next_page_token) = page(contents, page_size, &page_token, sort_key)?;
         Ok(Response::new(api::ListContentResponse { contents, next_page_token }))
     }

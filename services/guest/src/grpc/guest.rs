@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use guestd_qemu::{agent, monitor, vm::Vm};
+use guestd_registry::LoadedConfig;
 use quorate_daemon::{caller::OWNER_OFFLINE_HEADER, status};
 use quorate_formats::guest::cloud_init::pending;
 use quorate_proto::guest::v1::{self as api, guest_service_server::GuestService, monitor_request::Command};
@@ -19,13 +20,12 @@ use crate::{
     guests::Guests,
     ops::{
         cloud_init::{cloud_init_data, update_cloud_init},
-        configure::{self, change::apply_pending, view::view_config},
+        configure::{self, change::apply_pending, view::view},
         create,
         disk::{rescan, resize::resize},
         migrate::mobility,
         power::{self, bulk::Bulk, control, vm::next_command_line},
-        recover::{self, OfflineGuest},
-        snapshot,
+        recover, snapshot, wanted_kind,
     },
 };
 
@@ -42,18 +42,13 @@ impl Service {
     /// The guest of a request, if it is of the type that the caller means.
     async fn guest(&self, number: u32, wanted: api::GuestType) -> Result<Vmid, Status> {
         let vmid = vmid(number)?;
-        let wanted = match wanted {
-            api::GuestType::Unspecified => return Ok(vmid),
-            api::GuestType::VirtualMachine => GuestKind::Vm,
-            api::GuestType::Container => GuestKind::Container,
-        };
-        match self.guests.load_config(vmid).await {
-            Ok(loaded) if loaded.kind != wanted => {
-                Err(RegistryError::WrongGuestType { vmid: number, is: loaded.kind }.into())
-            }
-            // Whatever else is wrong is told by what was asked for.
-            _ => Ok(vmid),
+        // The operation itself reports a configuration that cannot be read.
+        if let Some(kind) = wanted_kind(wanted)
+            && let Ok(loaded) = self.guests.load_config(vmid).await
+        {
+            loaded.require(kind)?;
         }
+        Ok(vmid)
     }
 
     /// The guest of a request, if `is_wanted` and its owner is offline.
@@ -62,15 +57,9 @@ impl Service {
         is_wanted: bool,
         vmid: Vmid,
         wanted: api::GuestType,
-    ) -> Result<Option<OfflineGuest>, Error> {
+    ) -> Result<Option<LoadedConfig>, Error> {
         let guest = if is_wanted { recover::offline_guest(&self.guests, vmid).await? } else { None };
-        match (guest.as_ref().map(|guest| guest.loaded.kind), wanted) {
-            (Some(is @ GuestKind::Vm), api::GuestType::Container)
-            | (Some(is @ GuestKind::Container), api::GuestType::VirtualMachine) => {
-                Err(RegistryError::WrongGuestType { vmid: vmid.get(), is }.into())
-            }
-            _ => Ok(guest),
-        }
+        Ok(guest.map(|guest| guest.require(wanted_kind(wanted))).transpose()?)
     }
 }
 
@@ -103,11 +92,11 @@ impl GuestService for Service {
         let is_redirected = is_redirected(&request);
         let (access, request) = (Access::of(&request), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        if let Some(guest) = self.offline(is_redirected, vmid, request.r#type()).await? {
-            let config = configure::view::view(vmid, guest.node, guest.loaded, &request, access)?;
-            return Ok(Response::new(config));
-        }
-        Ok(Response::new(view_config(&self.guests, vmid, &request, access).await?))
+        let loaded = match self.offline(is_redirected, vmid, request.r#type()).await? {
+            Some(loaded) => loaded,
+            None => self.guests.load_config(vmid).await?,
+        };
+        Ok(Response::new(view(loaded, &request, access)?))
     }
 
     async fn create(
@@ -148,7 +137,7 @@ impl GuestService for Service {
         let offline =
             self.offline(is_redirected || !request.node_is_off.is_empty(), vmid, request.r#type()).await?;
         if let Some(guest) = offline.filter(|guest| guest.node != request.node_is_off) {
-            return Err(guest.unreachable("start").into());
+            return Err(recover::unreachable(&guest, "start").into());
         }
         run_to_completion(async move { power::start(&guests, vmid, request).await }).await
     }

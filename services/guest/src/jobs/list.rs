@@ -1,6 +1,7 @@
 //! `pvesm jobs`: the backup jobs, and the state of each for each guest.
 
 use guest_core::schedule::{Guest, next_after, selects};
+use guestd_registry::rpc::timestamp;
 use jiff::{Timestamp, tz::TimeZone};
 use quorate_formats::jobs::{
     Definition,
@@ -86,10 +87,6 @@ fn describe_guest(guest: Guest<'_>, state: JobState) -> BackupJobGuest {
         last,
         last_success: state.last_success.map(timestamp),
     }
-}
-
-fn timestamp(seconds: i64) -> prost_types::Timestamp {
-    prost_types::Timestamp { seconds, nanos: 0 }
 }
 
 #[cfg(test)]

@@ -37,6 +37,11 @@ use std::time::Duration;
 use quorate_proto::guest::v1::GuestType;
 use quorate_types::GuestKind;
 
+/// The kind of guest that a request names, if it names one.
+pub(crate) fn wanted_kind(wanted: GuestType) -> Option<GuestKind> {
+    (wanted != GuestType::Unspecified).then(|| kind_of(wanted))
+}
+
 /// The kind of guest that a request means. One without a type means a VM.
 pub(crate) fn kind_of(wanted: GuestType) -> GuestKind {
     if wanted == GuestType::Container { GuestKind::Container } else { GuestKind::Vm }

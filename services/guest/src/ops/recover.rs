@@ -1,11 +1,7 @@
 //! The guests of an offline node: editing them, and taking them over once the operator has confirmed that the node is off.
 
 use guestd_fencing::Identity;
-use guestd_registry::{
-    Change, LoadedConfig, Write, Writer, lease,
-    offline::{remove_ended_lock, require_off},
-    parse_config, tool,
-};
+use guestd_registry::{Change, LoadedConfig, Read, lease, offline::require_off, tool};
 use guestd_replication::takeover as replica;
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::{
@@ -16,10 +12,8 @@ use quorate_formats::{
     guest::{
         VmConfig, keys, lease as lease_file,
         references::{self, Reference, Target},
-        settings::apply_supported_pending,
     },
     ha::status::{self as ha_status, AgentState, AgentStatus},
-    paths,
 };
 use quorate_proto::{
     guest::v1::{ConfigEntry, SetConfigRequest, SetConfigResponse, VolumeDeletion},
@@ -28,52 +22,35 @@ use quorate_proto::{
         placement_service_client::PlacementServiceClient,
     },
 };
-use quorate_types::{GuestKind, Reason, Vmid};
+use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
 use crate::{
-    admit::{Caller, Intent, check_config, check_digest},
+    admit::Caller,
     checks::{access::Access, settings},
     error::{Error, RegistryError},
     guests::Guests,
     ops::{
         cloud_init,
-        configure::change::{apply_changes, check_changes, keeping_volumes, resolve_entries, revert_pending},
+        configure::change::{
+            apply_changes, apply_supported_pending, check_changes, resolve_entries, revert_pending,
+        },
         disk::templates,
     },
 };
 
-/// A guest whose owner is not in the ring.
-pub(crate) struct OfflineGuest {
-    vmid: Vmid,
-    /// The owner.
-    pub(crate) node: String,
-    pub(crate) loaded: LoadedConfig,
+fn remedy(LoadedConfig { vmid, node, kind, .. }: &LoadedConfig) -> String {
+    let tool = tool(*kind);
+    format!(
+        "if that node is definitely powered off, recover the guest with '{tool} start {vmid} --node-is-off {node}'"
+    )
 }
 
-impl OfflineGuest {
-    fn path(&self) -> String {
-        paths::guest_config(&self.node, self.loaded.kind, self.vmid)
-    }
-
-    fn remedy(&self) -> String {
-        let (tool, vmid, node) = (tool(self.loaded.kind), self.vmid, &self.node);
-        format!(
-            "if that node is definitely powered off, recover the guest with '{tool} start {vmid} --node-is-off {node}'"
-        )
-    }
-
-    /// The error for an `action` that needs the owner.
-    pub(crate) fn unreachable(&self, action: &str) -> Error {
-        let message = format!(
-            "cannot {action} guest {}: its node '{}' is offline; {}",
-            self.vmid,
-            self.node,
-            self.remedy()
-        );
-        status::error(Code::Unavailable, Reason::NodeUnreachable, message, [("node", self.node.clone())])
-            .into()
-    }
+/// The error for an `action` that needs a guest's offline owner.
+pub(crate) fn unreachable(guest: &LoadedConfig, action: &str) -> Error {
+    let LoadedConfig { vmid, node, .. } = guest;
+    let message = format!("cannot {action} guest {vmid}: its node '{node}' is offline; {}", remedy(guest));
+    status::error(Code::Unavailable, Reason::NodeUnreachable, message, [("node", node.clone())]).into()
 }
 
 /// Whether setting a key allocates, converts or inspects a volume, which only the owner can do. A CD drive is exempt.
@@ -86,37 +63,35 @@ fn needs_owner(ConfigEntry { key, value }: &ConfigEntry) -> bool {
 }
 
 /// The guest, if another node owns it and is not in the ring. Requires quorum.
-pub(crate) async fn offline_guest(guests: &Guests, vmid: Vmid) -> Result<Option<OfflineGuest>, Error> {
+pub(crate) async fn offline_guest(guests: &Guests, vmid: Vmid) -> Result<Option<LoadedConfig>, Error> {
     // A read barrier.
     guests.store.get_linearizable(&lease_file::path(vmid)).await?;
-    let Some(placement) = guests.placement(vmid).await? else { return Ok(None) };
-    if placement.node == guests.node || lease::is_online(guests, &placement.node).await? {
-        return Ok(None);
+    match guests.find_config(vmid, Read::Local).await? {
+        Some(guest) if guest.node != guests.node && !lease::is_online(guests, &guest.node).await? => {
+            Ok(Some(guest))
+        }
+        _ => Ok(None),
     }
-    let Some(file) = guests.store.get(&placement.config_path(vmid)).await? else { return Ok(None) };
-    let loaded = parse_config(vmid, GuestKind::of_index(&placement.kind), file)?;
-    Ok(Some(OfflineGuest { vmid, node: placement.node, loaded }))
 }
 
 /// Changes the configuration. If the guest may still run, the changes are pending until it starts or is recovered.
 pub(crate) async fn set_offline_config(
     guests: &Guests,
-    guest: &OfflineGuest,
+    loaded: &LoadedConfig,
     request: &SetConfigRequest,
     access: Access,
 ) -> Result<SetConfigResponse, Error> {
-    let (vmid, loaded) = (guest.vmid, &guest.loaded);
-    let SetConfigRequest { entries, delete, revert, .. } = request;
+    let (vmid, SetConfigRequest { entries, delete, revert, .. }) = (loaded.vmid, request);
     access.check_set_on(guests, request, loaded).await?;
     check_changes(loaded, request)?;
     let deletes_volumes = request.delete_volumes || request.volume_deletion() != VolumeDeletion::Unspecified;
     let removed =
         delete.iter().filter(|key| *key == "template" || (deletes_volumes && references::is_volume_key(key)));
     if let Some(key) = entries.iter().filter(|it| needs_owner(it)).map(|it| &it.key).chain(removed).next() {
-        return Err(guest.unreachable(&format!("change {key} of")));
+        return Err(unreachable(loaded, &format!("change {key} of")));
     }
-    check_config(vmid, &loaded.config, Intent::Configure, Caller::user(request.skip_lock))?;
-    check_digest(vmid, loaded, &request.digest)?;
+    let failover = loaded.admit_failover(Caller::user(request.skip_lock))?;
+    loaded.check_digest(&request.digest)?;
     let resolved = resolve_entries(guests, loaded, entries, &guests.volumes.journal.begin(vmid)).await?;
     let mut transaction = Transaction::default();
     let changes_hardware =
@@ -127,17 +102,13 @@ pub(crate) async fn set_offline_config(
     apply_changes(&mut config, &resolved, delete, may_run);
     cloud_init::complete(vmid, &mut config, entries)?;
     quorate_formats::guest::cloud_init::pending::record(&loaded.config, &mut config);
-    let write = Write::new(Writer::Failover { vmid, owner: &guest.node }, loaded, Change::Replace(&config));
-    guests.write(write.with(transaction)).await.map_err(RegistryError::modified(vmid))?;
+    guests.store_config(failover.write(loaded, Change::Replace(&config)).with(transaction)).await?;
     let (digest, pending) =
-        (guests.written_digest(&guest.path(), &config.to_string()).await, config.pending_keys());
+        (guests.written_digest(&loaded.path(), &config.to_string()).await, config.pending_keys());
     let mut warnings = settings::warnings_of(loaded.kind, entries);
     if may_run && !pending.is_empty() {
-        warnings.push(format!(
-            "guest {vmid} may still run on the offline node '{}'; {}",
-            guest.node,
-            guest.remedy()
-        ));
+        let node = &loaded.node;
+        warnings.push(format!("guest {vmid} may still run on the offline node '{node}'; {}", remedy(loaded)));
     }
     Ok(SetConfigResponse { pending, digest, warnings, ..Default::default() })
 }
@@ -188,37 +159,38 @@ pub(crate) async fn take_over(
         _ => transaction.check(lease_file::path(vmid), lease_version),
     }
     if let Some(guest) = guest.as_ref().filter(|guest| guest.node != node) {
-        return Err(guest.unreachable("start"));
+        return Err(unreachable(guest, "start"));
     }
     is_off?;
-    let (owner, loaded, config) = match guest {
+    let (failover, loaded) = match guest {
+        Some(mut guest) if !is_stray(guests, vmid) => {
+            let failover = guest.admit_takeover(caller)?;
+            warnings = prepare_takeover(guests, &mut guest, &mut transaction).await?;
+            (failover, guest)
+        }
+        // A stray instance continues with the hardware and the config lock that it has.
         Some(guest) => {
-            let mut config = guest.loaded.config.clone();
-            // A stray instance continues with the hardware that it has.
-            if !is_stray(guests, vmid) {
-                warnings = prepare_takeover(guests, &guest, &mut config, caller, &mut transaction).await?;
-            } else if let Some(identity) = Identity::of(&guests.registry, vmid).await
-                && identity.differs_from(&guests.registry, &config).await?
+            if let Some(identity) = Identity::of(&guests.registry, vmid).await
+                && identity.differs_from(&guests.registry, &guest.config).await?
             {
                 return Err(RegistryError::Running(vmid.get()).into());
             } else if replica::is_synchronous(guests, vmid).await? {
-                replica::promote(guests, (vmid, &config), node, &mut transaction).await?;
+                replica::promote(guests, &guest, &mut transaction).await?;
             }
-            (node, guest.loaded, Some(config))
+            (guest.admit_failover(Caller::Recovery)?, guest)
         }
-        // The configuration was moved here by hand.
+        // The configuration was moved here by hand, and stays as it is.
         None => {
-            let loaded = guests.load_config(vmid).await?;
-            check_config(vmid, &loaded.config, Intent::Configure, caller)?;
-            (guests.node.as_str(), loaded, None)
+            let guest = guests.load_config(vmid).await?;
+            (guest.admit_failover(caller)?, guest)
         }
     };
     if !is_stray(guests, vmid) {
         guests.fencing.declare_takeover(vmid, &mut transaction).await?;
     }
-    let change = Change::Move { to: &guests.node, config: config.as_ref() };
-    let write = Write::new(Writer::Failover { vmid, owner }, &loaded, change).with(transaction);
-    guests.write(write).await.map_err(RegistryError::modified(vmid))?;
+    let config = (loaded.node != guests.node).then_some(&loaded.config);
+    let write = failover.write(&loaded, Change::Move { to: &guests.node, config });
+    guests.store_config(write.with(transaction)).await?;
     let message =
         format!("guest {vmid} was taken over from node '{node}', which was confirmed to be powered off");
     guests.cluster_log(Priority::Notice, message).await;
@@ -233,21 +205,17 @@ pub(crate) fn is_stray(guests: &Guests, vmid: Vmid) -> bool {
     guests.is_running(vmid) && !guests.fencing.conflict(vmid).is_empty()
 }
 
-/// Turns `config` into the one with which the guest starts here, and returns warnings. Rejects a guest that needs its node:
-/// this node may have another disk or device under the same name.
+/// Turns the configuration into the one with which the guest starts here, and returns warnings. Rejects a guest that needs its
+/// node: this node may have another disk or device under the same name.
 async fn prepare_takeover(
     guests: &Guests,
-    guest: &OfflineGuest,
-    config: &mut VmConfig,
-    caller: Caller,
+    guest: &mut LoadedConfig,
     transaction: &mut Transaction,
 ) -> Result<Vec<String>, Error> {
-    let (vmid, kind, node) = (guest.vmid, guest.loaded.kind, &guest.node);
-    remove_ended_lock(config);
-    check_config(vmid, config, Intent::Configure, caller)?;
-    keeping_volumes(config, |config| apply_supported_pending(kind, config));
+    apply_supported_pending(guest.kind, &mut guest.config);
     let storages = guests.storages.storage_config().await?;
-    let promoted = replica::promote(guests, (vmid, config), node, transaction).await?;
+    let promoted = replica::promote(guests, guest, transaction).await?;
+    let (vmid, kind, node, config) = (guest.vmid, guest.kind, &guest.node, &mut guest.config);
     let has_replica = promoted.is_some();
     let (mut warnings, mut obstacles) = (Vec::from_iter(promoted.and_then(|it| it.warning)), Vec::new());
     let is_readable = |one: &Reference| {

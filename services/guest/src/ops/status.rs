@@ -3,14 +3,14 @@
 use guest_core::{command_line, container};
 use guestd_host::guard;
 use guestd_qemu::vm::Vm;
-use prost_types::Timestamp;
+use guestd_registry::rpc::{guest_type, timestamp};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{VmConfig, container::Mount, drive},
     paths,
     syntax::property,
 };
-use quorate_proto::guest::v1::{GuestState, GuestStatus, GuestType};
+use quorate_proto::guest::v1::{GuestState, GuestStatus};
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
@@ -82,6 +82,22 @@ impl Guests {
         Ok(vmids)
     }
 
+    /// The fields that VMs and containers share.
+    fn common_status(&self, vmid: Vmid, kind: GuestKind, config: &VmConfig) -> GuestStatus {
+        let exposure = self.fencing.exposure(vmid, kind, config);
+        GuestStatus {
+            vmid: vmid.get(),
+            r#type: guest_type(kind).into(),
+            node: self.node.clone(),
+            lock: config.lock().unwrap_or_default().to_owned(),
+            migration_id: config.get(migrate::ID).unwrap_or_default().to_owned(),
+            fence_kill_reason: exposure.kill_reason,
+            mount_protection: exposure.mount_protection.into(),
+            ownership_conflict: self.fencing.conflict(vmid),
+            ..GuestStatus::default()
+        }
+    }
+
     fn container_status(&self, vmid: Vmid, config: &VmConfig) -> GuestStatus {
         let running = self.containers.get(vmid);
         let size = Mount::root(config).ok().and_then(|root| root.size());
@@ -92,32 +108,23 @@ impl Guests {
             None => GuestState::Stopped,
         };
         let guarded = running.as_ref().is_some_and(|container| container.is_guarded());
-        // The exposure is read last, so that a guarded container is never reported without it.
-        let exposure = self.fencing.exposure(vmid, GuestKind::Container, config);
         GuestStatus {
-            vmid: vmid.get(),
-            r#type: GuestType::Container.into(),
             name: config.get("hostname").map_or_else(|| format!("CT {vmid}"), str::to_owned),
-            node: self.node.clone(),
             state: state.into(),
             pid: running.as_ref().map_or(0, |container| container.process.pid()),
             started: running.as_ref().map(|container| timestamp(container.started())),
             memory_mib: config.number("memory", container::MEMORY).min(u64::MAX / MIB),
             boot_disk_bytes: size.unwrap_or(0),
-            lock: config.lock().unwrap_or_default().to_owned(),
             failure: if running.is_some() { String::new() } else { self.failure(vmid) },
-            migration_id: config.get(migrate::ID).unwrap_or_default().to_owned(),
             guarded,
             suspended,
-            fence_kill_reason: exposure.kill_reason,
-            mount_protection: exposure.mount_protection.into(),
-            ownership_conflict: self.fencing.conflict(vmid),
-            ..GuestStatus::default()
+            // The exposure is read last, so that a guarded container is never reported without it.
+            ..self.common_status(vmid, GuestKind::Container, config)
         }
     }
 
     fn vm_status(&self, vmid: Vmid, config: &VmConfig) -> GuestStatus {
-        let exposure = self.fencing.exposure(vmid, GuestKind::Vm, config);
+        let common = self.common_status(vmid, GuestKind::Vm, config);
         let vm = self.vm(vmid);
         let run_state = vm.as_ref().map(|vm| vm.run_state()).unwrap_or_default();
         let drives = drive::drives(config).unwrap_or_default();
@@ -135,11 +142,8 @@ impl Guests {
             (None, None) => self.failure(vmid),
         };
         let state_without_qmp = if hung.is_some() { GuestState::Paused } else { GuestState::Stopped };
-        let migration = run_state.incoming.as_deref().or(config.get(migrate::ID)).unwrap_or_default();
         GuestStatus {
-            vmid: vmid.get(),
             name: config.get("name").map_or_else(|| format!("VM {vmid}"), str::to_owned),
-            node: self.node.clone(),
             state: vm.as_deref().map_or(state_without_qmp, |vm| state(vm, suspended)).into(),
             qmp_status: match suspended {
                 true => "paused".to_owned(),
@@ -149,24 +153,16 @@ impl Guests {
             started: vm.as_ref().map(|_| timestamp(run_state.started)),
             memory_mib: command_line::memory_mib(config).min(u64::MAX / MIB),
             boot_disk_bytes: size.unwrap_or(0),
-            lock: config.lock().unwrap_or_default().to_owned(),
             failure,
-            migration_id: migration.to_owned(),
+            migration_id: run_state.incoming.unwrap_or(common.migration_id),
             replicable: vm.as_ref().is_some_and(|vm| vm.replication.is_enabled()),
             guarded: pid.is_some() && guard::is_guarded(&self.guest_run_dir(vmid)),
             suspended,
-            mount_protection: exposure.mount_protection.into(),
-            fence_kill_reason: exposure.kill_reason,
-            r#type: GuestType::VirtualMachine.into(),
-            ownership_conflict: self.fencing.conflict(vmid),
             // An empty configuration stands for one that is unreadable or on another node.
             kvm_missing: config.values().next().is_some() && advice::is_kvm_missing(self, vmid, config),
+            ..common
         }
     }
-}
-
-fn timestamp(seconds: u64) -> Timestamp {
-    Timestamp { seconds: seconds.try_into().unwrap_or(i64::MAX), nanos: 0 }
 }
 
 fn state(vm: &Vm, is_suspended: bool) -> GuestState {

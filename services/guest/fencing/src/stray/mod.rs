@@ -10,7 +10,7 @@ mod instance;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use guestd_registry::{Error, Registry, lease, parse_config, tool};
+use guestd_registry::{Error, Read, Registry, lease, tool};
 use quorate_client::{Event, Priority};
 use quorate_daemon::{
     client::{daemon_channel, deadline},
@@ -292,9 +292,7 @@ async fn is_another_guest(registry: &Registry, vmid: Vmid, state: &mut Tracked) 
         state.identity = Identity::of(registry, vmid).await;
     }
     let Some(identity) = &state.identity else { return Ok(false) };
-    let Some(placement) = registry.placement(vmid).await? else { return Ok(false) };
-    let Some(file) = registry.store.get(&placement.config_path(vmid)).await? else { return Ok(false) };
-    let loaded = parse_config(vmid, GuestKind::of_index(&placement.kind), file)?;
+    let Some(loaded) = registry.find_config(vmid, Read::Local).await? else { return Ok(false) };
     identity.differs_from(registry, &loaded.config).await
 }
 

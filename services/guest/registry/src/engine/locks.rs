@@ -3,7 +3,6 @@
 use engine_core::{Record, SNAPSHOT_STATE, Snapshot};
 use quorate_client::Transaction;
 use quorate_formats::guest::{VmConfig, keys::KeyError};
-use quorate_types::Vmid;
 
 use super::Operation;
 use crate::{Error, LoadedConfig, Registry, WriteAccess};
@@ -25,12 +24,11 @@ pub async fn lock(
 
 /// Stores a configuration from which the operator has removed the lock, which its operation thereby loses.
 pub async fn unlock(registry: &Registry, access: &WriteAccess, loaded: &LoadedConfig) -> Result<(), Error> {
-    let (vmid, mut revocations) = (access.vmid(), Transaction::default());
+    let (vmid, mut revocations) = (loaded.vmid, Transaction::default());
     for other in registry.volumes.journal.entries(Some(vmid)).await? {
         other.replace(&other.record.clone().without_lock(), &mut revocations)?;
     }
-    let write = access.replace(loaded, &loaded.config).with(revocations);
-    registry.write(write).await.map(drop).map_err(Error::modified(vmid))
+    registry.store_config(access.save(loaded).with(revocations)).await
 }
 
 /// Lists a snapshot as incomplete, and updates `loaded`. Unless a commit completes the section, the snapshot is then deleted.
@@ -53,11 +51,10 @@ pub async fn mark_snapshot(
 /// make an open volume unused. `hotplug` affects all keys, because it could cancel their completion.
 pub fn check_settled(
     registry: &Registry,
-    vmid: Vmid,
-    config: &VmConfig,
+    LoadedConfig { vmid, config, .. }: &LoadedConfig,
     affected: impl Fn(&str) -> bool,
 ) -> Result<(), KeyError> {
-    for (key, plugged) in registry.vm(vmid).into_iter().flat_map(|vm| vm.run_state().unfinished_changes) {
+    for (key, plugged) in registry.vm(*vmid).into_iter().flat_map(|vm| vm.run_state().unfinished_changes) {
         if plugged.is_some()
             && config.pending().get(&key).is_some()
             && (affected(&key) || affected("hotplug"))
@@ -78,8 +75,8 @@ async fn acquire(
     next: Record,
     revoke: impl Fn(Record) -> Record,
 ) -> Result<(), Error> {
-    let (vmid, mut revocations) = (access.vmid(), Transaction::default());
-    check_settled(registry, vmid, &loaded.config, |_| true)?;
+    let (vmid, mut revocations) = (loaded.vmid, Transaction::default());
+    check_settled(registry, loaded, |_| true)?;
     let entries = registry.volumes.journal.entries(Some(vmid)).await?;
     for other in entries.iter().filter(|other| other.id != operation.id()) {
         let revoked = revoke(other.record.clone());
@@ -91,8 +88,7 @@ async fn acquire(
         }
         other.replace(&revoked, &mut revocations)?;
     }
-    let write = access.replace(loaded, &loaded.config).with(revocations).recording(operation, next);
-    registry.write(write).await.map_err(Error::modified(vmid))?;
+    registry.store_config(access.save(loaded).with(revocations).recording(operation, next)).await?;
     *loaded = registry.load_config(vmid).await?;
     Ok(())
 }

@@ -10,10 +10,7 @@ use quorate_formats::guest::VolumeId;
 use quorate_types::{GuestKind, Vmid};
 
 use super::{Operation, Scene, Steps};
-use crate::{
-    Change, Error, GuestLock, LoadedConfig, Registry, Write, WriteAccess, Writer, error::VolumeError,
-    parse_config,
-};
+use crate::{Caller, Change, Error, GuestLock, Intent, LoadedConfig, Registry, error::VolumeError};
 
 /// The outcome of a round.
 pub struct Report<E> {
@@ -148,7 +145,8 @@ impl<S: Steps> Round<'_, S> {
         if let Some(placement) = &placement {
             let file = registry.store.get(&placement.config_path(vmid)).await?;
             let file = file.ok_or(Error::DigestMismatch(vmid.get()))?;
-            self.loaded = Some(parse_config(vmid, GuestKind::of_index(&placement.kind), file)?);
+            let kind = GuestKind::of_index(&placement.kind);
+            self.loaded = Some(LoadedConfig::parse(vmid, &placement.node, kind, file)?);
             if placement.node != registry.node {
                 let storages = registry.storages.storage_config().await?;
                 local_storages
@@ -193,15 +191,13 @@ impl<S: Steps> Round<'_, S> {
             Action::DeleteFile(_) | Action::RollBack { .. } => {}
             Action::Unlock | Action::DeleteSnapshot(_) | Action::DeleteGuest => {
                 let (loaded, lock) = self.loaded.take().zip(self.guest_lock.clone()).expect(super::SEEN);
-                let access = WriteAccess::new(lock, self.steps.write_guard());
-                let change = if *action == Action::DeleteGuest {
-                    Change::Delete
-                } else {
-                    Change::Replace(&loaded.config)
+                let clearance = loaded.admit(Intent::Configure, Caller::Recovery)?;
+                let access = clearance.write_access(lock, self.steps.write_guard());
+                let write = match action {
+                    Action::DeleteGuest => access.write(&loaded, Change::Delete),
+                    _ => access.save(&loaded),
                 };
-                let write =
-                    Write::new(Writer::Owner(&access), &loaded, change).recording(self.operation, then);
-                self.registry.write(write).await.map_err(Error::modified(access.vmid()))?;
+                self.registry.store_config(write.recording(self.operation, then)).await?;
             }
             _ if then != self.operation.record() => self.operation.save(then).await?,
             _ => {}

@@ -22,7 +22,8 @@ pub struct Task<S: Steps> {
     vmid: Vmid,
     /// Owns its lock and its volumes.
     pub operation: Operation,
-    /// Cancelled by `CancelTask`, with the recorded task, and on drop.
+    /// The only way to end the task early. It is a child of the recorded task's token, which `TaskService` cancels, and
+    /// `CancelTask` finds it by the VMID. Dropping the task also cancels it.
     pub cancelled: CancellationToken,
     /// Receives its messages and progress.
     pub progress: ProgressSink,
@@ -86,6 +87,11 @@ impl<S: Steps> Task<S> {
             }
             result
         }
+    }
+
+    /// Awaits `work`, or drops it and fails with [`Error::Cancelled`] once the task is cancelled.
+    pub async fn until_cancelled<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        self.cancelled.run_until_cancelled(work).await.ok_or(Error::Cancelled(self.vmid.get()))
     }
 
     /// Fails with [`Error::Cancelled`] if the task was cancelled.

@@ -8,13 +8,13 @@ use quorate_formats::guest::VmConfig;
 use quorate_types::Vmid;
 use tokio::sync::OwnedMutexGuard;
 
-use super::{Change, Write, Writer};
+use super::{Change, Permissions, Write};
 use crate::{Error, LoadedConfig};
 
 /// The in-memory lock that serializes the operations on one guest. It is released when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct GuestLock {
-    vmid: Vmid,
+    pub(crate) vmid: Vmid,
     _held: Arc<OwnedMutexGuard<()>>,
 }
 
@@ -32,31 +32,31 @@ pub trait WriteGuard: Send + Sync {
     /// Rejects the replacement of the first configuration by the second, or adds to `transaction` what must change with it.
     fn admit<'a>(
         &'a self,
-        vmid: Vmid,
         configs: (&'a LoadedConfig, &'a VmConfig),
         transaction: &'a mut Transaction,
     ) -> BoxFuture<'a, Result<Permit, Error>>;
 }
 
-/// The right to write one local guest's configuration: its guest lock, and the guard that each write has to pass.
+/// The right to write one guest's configuration. Only an [admission](LoadedConfig::admit) yields it.
 pub struct WriteAccess {
-    lock: GuestLock,
-    pub(super) guard: Arc<dyn WriteGuard>,
+    pub(crate) vmid: Vmid,
+    /// The guest lock, and the guard that each new content has to pass. A failover has neither.
+    pub(crate) owner: Option<(GuestLock, Arc<dyn WriteGuard>)>,
 }
 
 impl WriteAccess {
-    /// An operation gets this from its admission, and does not build it.
-    pub fn new(lock: GuestLock, guard: Arc<dyn WriteGuard>) -> Self {
-        Self { lock, guard }
+    /// A change that succeeds only if the file is still `loaded`.
+    ///
+    /// # Panics
+    /// If that is the configuration of another guest.
+    pub fn write<'a>(&'a self, loaded: &'a LoadedConfig, change: Change<'a>) -> Write<'a> {
+        assert_eq!(self.vmid, loaded.vmid, "a write needs the admission of its own guest");
+        let (others, permissions) = (Transaction::default(), Permissions::Keep);
+        Write { access: self, loaded, change, others, record: None, permissions }
     }
 
-    /// The guest.
-    pub fn vmid(&self) -> Vmid {
-        self.lock.vmid
-    }
-
-    /// The write that replaces `loaded` by `config`.
-    pub fn replace<'a>(&'a self, loaded: &'a LoadedConfig, config: &'a VmConfig) -> Write<'a> {
-        Write::new(Writer::Owner(self), loaded, Change::Replace(config))
+    /// The write that stores `loaded` as the caller has changed it.
+    pub fn save<'a>(&'a self, loaded: &'a LoadedConfig) -> Write<'a> {
+        self.write(loaded, Change::Replace(&loaded.config))
     }
 }

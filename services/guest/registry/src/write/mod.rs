@@ -17,27 +17,11 @@ use quorate_formats::{
     guest::{VmConfig, VolumeId},
     paths::{self, DELETIONS},
 };
-use quorate_types::Vmid;
 use tonic::Code;
 
 use crate::{Error, LoadedConfig, Registry};
 
 pub use self::access::{GuestLock, Permit, WriteAccess, WriteGuard};
-
-/// Who writes a configuration.
-#[derive(Clone, Copy)]
-pub enum Writer<'a> {
-    /// This node, which owns the guest and holds its guest lock.
-    Owner(&'a WriteAccess),
-    /// A node that acts for an owner that is offline, or whose disks have failed. It cannot take that owner's guest lock or ask
-    /// its guard, so only the versions in the transaction protect the write.
-    Failover {
-        /// The guest.
-        vmid: Vmid,
-        /// The node whose directory has the configuration.
-        owner: &'a str,
-    },
-}
 
 /// What happens to a configuration.
 #[derive(Clone, Copy)]
@@ -70,7 +54,7 @@ pub enum Permissions<'a> {
 
 /// A change of a configuration, with everything that is committed in the same transaction.
 pub struct Write<'a> {
-    writer: Writer<'a>,
+    access: &'a WriteAccess,
     loaded: &'a LoadedConfig,
     change: Change<'a>,
     others: Transaction,
@@ -79,12 +63,6 @@ pub struct Write<'a> {
 }
 
 impl<'a> Write<'a> {
-    /// A change that succeeds only if the file is still `loaded`. Version 0 stands for a free VMID.
-    pub fn new(writer: Writer<'a>, loaded: &'a LoadedConfig, change: Change<'a>) -> Self {
-        let (others, permissions) = (Transaction::default(), Permissions::Keep);
-        Self { writer, loaded, change, others, record: None, permissions }
-    }
-
     /// Adds writes and checks of other files.
     #[must_use]
     pub fn with(mut self, others: Transaction) -> Self {
@@ -103,14 +81,6 @@ impl<'a> Write<'a> {
     #[must_use]
     pub fn permissions(self, permissions: Permissions<'a>) -> Self {
         Self { permissions, ..self }
-    }
-
-    /// The guest.
-    pub fn vmid(&self) -> Vmid {
-        match self.writer {
-            Writer::Owner(access) => access.vmid(),
-            Writer::Failover { vmid, .. } => vmid,
-        }
     }
 
     /// The volumes that `config` newly refers to, and that the operation has not created.
@@ -133,15 +103,15 @@ impl Registry {
     /// A [conflict](Error::conflict) if one of the files is not as it was read; the errors of the [`WriteGuard`].
     pub fn write<'a>(&'a self, write: Write<'a>) -> BoxFuture<'a, Result<u64, Error>> {
         Box::pin(async move {
-            let (vmid, loaded) = (write.vmid(), write.loaded);
+            let (vmid, loaded) = (write.loaded.vmid, write.loaded);
             // The configuration comes first, because configd reports only the first conflict. A request that loses its VMID to
             // another node must learn that, and not that the winner's record has changed.
             let mut transaction = self.stage(&write).await?;
             transaction.append(write.others.clone());
-            let (Writer::Owner(access), Change::Replace(config)) = (write.writer, write.change) else {
+            let (Some((_, guard)), Change::Replace(config)) = (&write.access.owner, write.change) else {
                 return self.commit(&write, transaction).await;
             };
-            let _permit = access.guard.admit(vmid, (loaded, config), &mut transaction).await?;
+            let _permit = guard.admit((loaded, config), &mut transaction).await?;
             let version = self.commit_attaching(&write, config, transaction).await?;
             let detached = volumes::detached_cloud_init(vmid, &loaded.text, config.to_string().as_bytes());
             self.volumes.discard(&detached).await;
@@ -149,14 +119,18 @@ impl Registry {
         })
     }
 
+    /// Like [`Self::write`], and reports each conflict as a concurrent change of the configuration.
+    pub async fn store_config(&self, write: Write<'_>) -> Result<(), Error> {
+        let vmid = write.loaded.vmid;
+        match self.write(write).await {
+            Err(error) if error.conflict().is_some() => Err(Error::DigestMismatch(vmid.get())),
+            written => written.map(drop),
+        }
+    }
+
     /// The part of the transaction that concerns the configuration's file.
     async fn stage(&self, write: &Write<'_>) -> Result<Transaction, Error> {
-        let (vmid, loaded, mut transaction) = (write.vmid(), write.loaded, Transaction::default());
-        let owner = match write.writer {
-            Writer::Owner(_) => &self.node,
-            Writer::Failover { owner, .. } => owner,
-        };
-        let path = paths::guest_config(owner, loaded.kind, vmid);
+        let (loaded, path, mut transaction) = (write.loaded, write.loaded.path(), Transaction::default());
         match write.change {
             Change::Keep | Change::Move { config: None, .. } => transaction.check(&path, loaded.version),
             Change::Move { config: Some(config), .. } => {
@@ -175,10 +149,10 @@ impl Registry {
             Change::Delete => transaction.delete(&path, Some(loaded.version)),
         }
         if let Change::Move { to, .. } = write.change
-            && to != owner
+            && to != loaded.node
         {
             self.store.ensure_dir(&paths::guest_directory(to, loaded.kind)).await?;
-            transaction.rename(path, paths::guest_config(to, loaded.kind, vmid));
+            transaction.rename(path, paths::guest_config(to, loaded.kind, loaded.vmid));
         }
         Ok(transaction)
     }
@@ -190,7 +164,7 @@ impl Registry {
         config: &VmConfig,
         base: Transaction,
     ) -> Result<u64, Error> {
-        let (vmid, attached) = (write.vmid(), write.attached(config));
+        let (vmid, attached) = (write.loaded.vmid, write.attached(config));
         let Some((operation, _)) = write.record.as_ref().filter(|_| !attached.is_empty()) else {
             return self.commit(write, base).await;
         };
@@ -215,7 +189,7 @@ impl Registry {
 
     /// Commits `base` together with the write's record and permissions.
     async fn commit(&self, write: &Write<'_>, base: Transaction) -> Result<u64, Error> {
-        let vmid = write.vmid();
+        let vmid = write.loaded.vmid;
         let attempt = || async {
             let mut transaction = base.clone();
             if let Some((operation, next)) = &write.record {

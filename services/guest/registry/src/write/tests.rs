@@ -2,10 +2,13 @@
 
 use std::sync::Arc;
 
-use quorate_types::Reason;
+use quorate_types::{Reason, Vmid};
 
 use super::*;
-use crate::testing::{FakeStore, registry};
+use crate::{
+    Caller, Intent,
+    testing::{FakeStore, registry},
+};
 
 const HERE: &str = "nodes/hp1/qemu-server/100.conf";
 const THERE: &str = "nodes/hp2/qemu-server/100.conf";
@@ -16,7 +19,6 @@ struct Guard;
 impl WriteGuard for Guard {
     fn admit<'a>(
         &'a self,
-        _: Vmid,
         (_, config): (&'a LoadedConfig, &'a VmConfig),
         transaction: &'a mut Transaction,
     ) -> BoxFuture<'a, Result<Permit, Error>> {
@@ -33,8 +35,9 @@ impl WriteGuard for Guard {
 
 async fn access_to(registry: &Registry) -> (WriteAccess, LoadedConfig) {
     let vmid = Vmid::try_from(100).unwrap();
-    let access = WriteAccess::new(registry.lock_guest(vmid).await, Arc::new(Guard));
-    (access, registry.load_config(vmid).await.unwrap())
+    let loaded = registry.load_config(vmid).await.unwrap();
+    let clearance = loaded.admit(Intent::Configure, Caller::USER).unwrap();
+    (clearance.write_access(registry.lock_guest(vmid).await, Arc::new(Guard)), loaded)
 }
 
 fn put(path: &str) -> Transaction {
@@ -51,7 +54,7 @@ async fn the_guard_can_reject_a_change_or_join_its_transaction() {
     let (access, loaded) = access_to(&registry).await;
     let save = async |text: &[u8]| {
         let config = VmConfig::parse(text).unwrap();
-        registry.write(Write::new(Writer::Owner(&access), &loaded, Change::Replace(&config))).await
+        registry.write(access.write(&loaded, Change::Replace(&config))).await
     };
 
     let rejected = save(b"name: a\n").await;
@@ -80,7 +83,7 @@ async fn no_kind_of_change_commits_anything_after_a_concurrent_write() {
         Change::Move { to: "hp2", config: Some(&other) },
         Change::Delete,
     ] {
-        let write = Write::new(Writer::Owner(&access), &loaded, change).with(put("lease"));
+        let write = access.write(&loaded, change).with(put("lease"));
         assert!(registry.write(write).await.unwrap_err().conflict().is_some());
         assert_eq!((configd.text(HERE).unwrap().as_str(), configd.text("lease")), ("memory: 64\n", None));
     }
@@ -91,12 +94,23 @@ async fn a_failover_moves_a_guest_without_waiting_for_its_lock() {
     let configd = FakeStore::default();
     configd.put(HERE, "memory:   16\n");
     let (_root, registry) = registry("hp1", &configd);
-    let (held, loaded) = access_to(&registry).await;
+    let (_held, loaded) = access_to(&registry).await;
 
-    let writer = Writer::Failover { vmid: held.vmid(), owner: "hp1" };
-    let write = Write::new(writer, &loaded, Change::Move { to: "hp2", config: None });
+    let access = loaded.admit_failover(Caller::USER).unwrap();
+    let write = access.write(&loaded, Change::Move { to: "hp2", config: None });
     registry.write(write.with(put("record"))).await.unwrap();
 
     assert_eq!((configd.text(HERE), configd.text(THERE).unwrap().as_str()), (None, "memory:   16\n"));
     assert!(configd.text("record").is_some());
+}
+
+#[tokio::test]
+#[should_panic(expected = "without the checks that a write needs")]
+async fn the_admission_of_a_stop_permits_no_write() {
+    let configd = FakeStore::default();
+    configd.put(HERE, "memory: 16\n");
+    let (_root, registry) = registry("hp1", &configd);
+    let loaded = registry.load_config(Vmid::try_from(100).unwrap()).await.unwrap();
+    let clearance = loaded.admit(Intent::Stop, Caller::USER).unwrap();
+    clearance.write_access(registry.lock_guest(loaded.vmid).await, Arc::new(Guard));
 }

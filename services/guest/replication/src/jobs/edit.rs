@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use guestd_registry::Registry;
+use guestd_registry::{Caller, Intent, Registry};
 use guestd_volumes::digest;
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::{client::deadline, clock::now};
@@ -25,7 +25,7 @@ use tonic::Code;
 
 use super::{changed, commit, find, invalid, job_error, job_id, mode_of, setting, unknown};
 use crate::{
-    Result, check_lock,
+    Result,
     error::{invalid_field, rejected},
     peer, scheduled,
     store::{self, Read, Stored},
@@ -125,21 +125,21 @@ async fn plan(
     }
     let mut config = store::parse_jobs(&content)?;
     let id = choose_id(&config, vmid, request)?;
-    let (placement, loaded) = store::guest(registry, vmid).await?;
-    let (path, owner) = (placement.config_path(vmid), placement.node);
+    let loaded = store::guest(registry, vmid).await?;
+    let owner = &loaded.node;
     let records = Records::read(registry, vmid).await?;
-    let change = apply(&mut config, id, request, &owner, &records)?;
+    let change = apply(&mut config, id, request, owner, &records)?;
     let job = &change.job;
 
     let (mut transaction, mut warnings) = (Transaction::default(), Vec::new());
     if change.begins {
-        check_lock(vmid, &loaded.config)?;
+        loaded.admit(Intent::Configure, Caller::USER)?;
     }
     let sets = |key: &str| request.entries.iter().any(|it| it.key == key && !it.value.is_empty());
     if change.begins || change.resumes || change.ends_async_state {
-        check_target(registry, job, &owner).await?;
+        check_target(registry, job, owner).await?;
         if job.mode == Mode::Sync
-            && let Some(obstacle) = eligibility::vote_obstacle(registry, [&owner, &job.target]).await
+            && let Some(obstacle) = eligibility::vote_obstacle(registry, [owner, &job.target]).await
         {
             return Err(rejected(vmid, Reason::ReplicationUnsupported, obstacle));
         }
@@ -160,7 +160,7 @@ async fn plan(
     }
     let record = if change.begins && job.mode == Mode::Sync {
         eligibility::check_new_sata(registry, vmid, &VmConfig::default(), &applied(&loaded.config)).await?;
-        let reusable = inherited_volumes(job, &owner, &records, request.add)?;
+        let reusable = inherited_volumes(job, owner, &records, request.add)?;
         if !request.add && reusable.is_empty() {
             warnings.push(format!(
                 "the job has no complete replica on node '{}', so it reuses no volume that exists there",
@@ -168,7 +168,7 @@ async fn plan(
             ));
         }
         let volumes = store::selection(registry, vmid, &loaded.config).await?.required();
-        let new = SyncRecord::new(&owner, &job.target, registry.store.status().await?.version, now());
+        let new = SyncRecord::new(owner, &job.target, registry.store.status().await?.version, now());
         if let Some(scheduled) = &records.scheduled {
             transaction.delete(replication::path(Mode::Scheduled, vmid), Some(scheduled.version));
         }
@@ -177,7 +177,7 @@ async fn plan(
         next_record(job, &records, request.discard_replica, now())?
     };
     if request.check_only {
-        return Ok((Transaction::default(), (change, owner, warnings)));
+        return Ok((Transaction::default(), (change, loaded.node, warnings)));
     }
     if let Some(Stored { value, version }) = record {
         if version == 0 {
@@ -185,9 +185,9 @@ async fn plan(
         }
         store::put_sync(&mut transaction, vmid, &value, version);
     }
-    transaction.check(path, loaded.version);
+    transaction.check(loaded.path(), loaded.version);
     transaction.put(REPLICATION_CFG, config.to_string(), Some(version));
-    Ok((transaction, (change, owner, warnings)))
+    Ok((transaction, (change, loaded.node, warnings)))
 }
 
 pub(super) fn choose_id(config: &Config, vmid: Vmid, request: &SetReplicationJobRequest) -> Result<JobId> {

@@ -6,11 +6,10 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use guestd_registry::{Error as GuestError, Registry};
+use guestd_registry::{Error as GuestError, LoadedConfig, Read, Registry};
 use guestd_volumes::{Placement, digest};
 use quorate_daemon::{client::deadline, telemetry::chain};
 use quorate_formats::{
-    guest::VmConfig,
     paths::REPLICATION_CFG,
     replication::{Definition, Mode, sync::State},
 };
@@ -18,7 +17,7 @@ use quorate_proto::guest::v1::{
     ListReplicationJobsRequest, ListReplicationJobsResponse, ReplicationJob,
     replication_job_service_client::ReplicationJobServiceClient,
 };
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use super::{
     edit::Records,
@@ -87,7 +86,7 @@ impl View {
         };
         let mut job = status::recorded(definition, &guest, context);
         match &definition.job {
-            Ok(defined) if guest.placement.node == replication.registry.node && job.problem.is_empty() => {
+            Ok(defined) if guest.node == replication.registry.node && job.problem.is_empty() => {
                 match defined.mode {
                     Mode::Sync => sync::status::describe(replication, id, &mut job),
                     Mode::Scheduled => scheduled::control::describe(replication, id, &mut job),
@@ -104,13 +103,12 @@ impl View {
 }
 
 async fn read_guest(registry: &Registry, vmid: Vmid, listed: &Placement) -> Result<Guest> {
-    let (placement, config) = match store::guest(registry, vmid).await {
-        // The guest was destroyed since the list was made.
-        Err(Error::Registry(GuestError::GuestUnknown(_))) => (listed.clone(), VmConfig::default()),
-        found => found.map(|(placement, loaded)| (placement, loaded.config))?,
-    };
+    // The guest may have been destroyed since the list was made.
+    let vacant = || LoadedConfig::vacant(vmid, &listed.node, GuestKind::of_index(&listed.kind));
+    let LoadedConfig { node, kind, config, .. } =
+        registry.find_config(vmid, Read::Local).await?.unwrap_or_else(vacant);
     let selection = store::selection(registry, vmid, &config).await?;
-    Ok(Guest { placement, selection, records: Records::read(registry, vmid).await? })
+    Ok(Guest { node, kind, selection, records: Records::read(registry, vmid).await? })
 }
 
 /// Serves `ListReplicationJobs`, with the status that each guest's node reports.

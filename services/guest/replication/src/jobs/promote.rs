@@ -1,10 +1,6 @@
 //! `pvesr promote`: moves the guest of a node that is powered off to a replica of either mode.
 
-use guestd_registry::{
-    Change, Error as GuestError, Registry, Write, Writer, lease,
-    offline::{remove_ended_lock, require_off},
-    tool,
-};
+use guestd_registry::{Caller, Change, Error as GuestError, Registry, lease, offline::require_off, tool};
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::clock::now;
 use quorate_formats::{
@@ -19,7 +15,7 @@ use quorate_types::Reason;
 use tonic::Code;
 
 use crate::{
-    Error, Replication, Result, check_lock,
+    Error, Replication, Result,
     error::{invalid_field, rejected, wrong_role},
     store::{self, Read, Stored},
     timestamp,
@@ -49,7 +45,7 @@ pub(super) async fn promote(
         let message = format!("replication job '{id}' does not exist; see 'pvesr list'");
         return Err(Error::new(Code::NotFound, Reason::ReplicationJobUnknown, message));
     }
-    let (placement, loaded) = store::guest(registry, vmid).await?;
+    let mut loaded = store::guest(registry, vmid).await?;
     let selection = store::selection(registry, vmid, &loaded.config).await?;
     let mut transaction = Transaction::default();
     let Promotion { from, to, mode, data_time } = decide(registry, id, &selection, &mut transaction).await?;
@@ -70,9 +66,7 @@ pub(super) async fn promote(
         );
         return Err(rejected(vmid, Reason::ReplicaNotCurrent, cause));
     }
-    let mut config = loaded.config.clone();
-    remove_ended_lock(&mut config);
-    check_lock(vmid, &config)?;
+    let access = loaded.admit_takeover(Caller::USER)?;
 
     match lease::holder(registry, vmid).await? {
         (Some(node), version) if node == from => transaction.delete(lease_file::path(vmid), Some(version)),
@@ -81,10 +75,8 @@ pub(super) async fn promote(
     }
     replication.fencing.declare_takeover(vmid, &mut transaction).await?;
     // The owner is the replica's node if the operator has already moved the configuration there by hand.
-    let writer = Writer::Failover { vmid, owner: &placement.node };
-    let write =
-        Write::new(writer, &loaded, Change::Move { to: &to, config: Some(&config) }).with(transaction);
-    registry.write(write).await.map_err(GuestError::modified(vmid))?;
+    let change = Change::Move { to: &to, config: Some(&loaded.config) };
+    registry.store_config(access.write(&loaded, change).with(transaction)).await?;
 
     let loss = data_time.map_or_else(
         || "no write is lost".to_owned(),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use guestd_volumes::Placement;
+use guestd_registry::rpc::{guest_type, timestamp};
 use quorate_formats::{
     replication::{
         Definition, Job, Mode, Selection,
@@ -12,15 +12,15 @@ use quorate_formats::{
     },
     syntax::{property, text},
 };
-use quorate_proto::guest::v1::{ConfigEntry, GuestType, ReplicationJob, ReplicationMode, ReplicationState};
+use quorate_proto::guest::v1::{ConfigEntry, ReplicationJob, ReplicationMode, ReplicationState};
 use quorate_types::GuestKind;
 
 use super::{edit::Records, mode_of, setting};
-use crate::timestamp;
 
 /// A job's guest, as the config store records it.
 pub(super) struct Guest {
-    pub(super) placement: Placement,
+    pub(super) node: String,
+    pub(super) kind: GuestKind,
     pub(super) selection: Selection,
     pub(super) records: Records,
 }
@@ -67,12 +67,9 @@ pub(super) fn blocked(status: ReplicationJob, problem: String) -> ReplicationJob
 
 /// A job of an existing guest.
 pub(super) fn recorded(definition: &Definition, guest: &Guest, context: &Context) -> ReplicationJob {
-    let (mut status, owner) = (defined(definition), guest.placement.node.as_str());
+    let (mut status, owner) = (defined(definition), guest.node.as_str());
     owner.clone_into(&mut status.source);
-    status.set_guest_type(match GuestKind::of_index(&guest.placement.kind) {
-        GuestKind::Vm => GuestType::VirtualMachine,
-        GuestKind::Container => GuestType::Container,
-    });
+    status.set_guest_type(guest_type(guest.kind));
     let recorded = definition.id.and_then(|id| guest.records.target(id, mode_of(definition)));
     let job = match &definition.job {
         Ok(job) => job,

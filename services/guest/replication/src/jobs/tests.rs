@@ -73,7 +73,8 @@ fn status_of(file: &str, records: Records, is_target_online: bool) -> (replicati
     let definition = find(&Config::parse(file.as_bytes()).unwrap(), id()).unwrap();
     let config = VmConfig::parse(format!("scsi0: {DISK}\n").as_bytes()).unwrap();
     let guest = Guest {
-        placement: guestd_volumes::Placement { node: "hp1".into(), kind: "qemu".into() },
+        node: "hp1".into(),
+        kind: quorate_types::GuestKind::Vm,
         selection: Selection::of(id().vmid, &config, |_| false),
         records,
     };

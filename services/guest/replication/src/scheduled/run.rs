@@ -5,7 +5,7 @@ use std::{
     time::Instant,
 };
 
-use guestd_registry::{Error as GuestError, MIGRATION_ID, Registry, error::VolumeError};
+use guestd_registry::{Caller, Intent, MIGRATION_ID, Registry, error::VolumeError};
 use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::{
     guest::{VmConfig, VolumeId},
@@ -33,9 +33,6 @@ use crate::{
     error::{failed, rejected},
     store::{self, Read},
 };
-
-/// The config locks during which the volumes stay what they are.
-const HARMLESS_LOCKS: [&str; 2] = ["backup", "suspended"];
 
 /// The volumes to send, without their base images, by their IDs on the target.
 pub(super) type Wanted = BTreeMap<String, VolumeId>;
@@ -117,15 +114,15 @@ impl Transfer<'_> {
     /// The guest's configuration, and the volumes to send.
     async fn load(&self) -> Result<(VmConfig, Wanted)> {
         let vmid = self.target.vmid;
-        let config = self.target.registry.load_latest_config(vmid).await?.config;
-        match (self.migration, config.lock()) {
-            (Some(id), _) if config.get(MIGRATION_ID) == Some(id) => {}
-            (Some(id), _) => return Err(busy(vmid, format!("migration '{id}' has ended"))),
-            (None, Some(lock)) if !HARMLESS_LOCKS.contains(&lock) => {
-                return Err(GuestError::Locked { vmid: vmid.get(), lock: lock.to_owned() }.into());
-            }
-            (None, _) => {}
+        let loaded = self.target.registry.load_latest_config(vmid).await?;
+        if let Some(id) = self.migration.filter(|id| loaded.config.get(MIGRATION_ID) != Some(id)) {
+            return Err(busy(vmid, format!("migration '{id}' has ended")));
         }
+        loaded.admit(
+            Intent::Replicate,
+            if self.migration.is_some() { Caller::Recovery } else { Caller::USER },
+        )?;
+        let config = loaded.config;
         if let Some(wanted) = &self.volumes {
             return Ok((config, wanted.clone()));
         }

@@ -2,21 +2,14 @@
 //!
 //! ZFS snapshots the volumes of one pool atomically, so the guest is paused only where that is not enough.
 
-use std::fs::File;
-
 use guestd_container::volumes::thaw;
 use guestd_qemu::{agent, vm::Vm};
 use guestd_registry::{Error as GuestError, Registry};
-use quorate_formats::guest::{
-    VmConfig, VolumeId,
-    container::Mount,
-    drive,
-    volume::{Access, Format},
-};
+use quorate_formats::guest::{VmConfig, VolumeId, container::Mount, drive, volume::Format};
 use quorate_types::Vmid;
 
 use super::{datasets, report::Report};
-use crate::{Error, Result};
+use crate::Result;
 
 /// Snapshots the volumes of a guest, whether or not it runs. The caller holds the guest lock. After a failure, some volumes may
 /// have the snapshot.
@@ -69,20 +62,10 @@ async fn of_vm(
         drive::drives(config)?.iter().any(|drive| drive.options.get("cache") == Some("unsafe"));
     let needs_pause = is_unordered || datasets::storages_of(volumes).len() > 1;
     let may_freeze = check_backup(vm.vmid, config, needs_pause)?;
-    let mut devices = Vec::new();
-    for volume in volumes {
-        let (storage, image) = registry.volumes.open_volume(volume).await?;
-        if image.access == Access::Device {
-            devices.push((storage, image.path));
-        }
-    }
+    // A live migration does not send the writes in the page cache again.
+    let flush = registry.prepare_flush(volumes).await?;
     let flush_and_create = async {
-        // ZFS does not see the page cache, and a live migration does not send these writes again.
-        for (storage, path) in devices {
-            let sync =
-                move || File::open(&path).and_then(|device| device.sync_data()).map_err(Error::file(&path));
-            storage.io_as(sync).await?;
-        }
+        flush.await?;
         create(registry, volumes, name).await
     };
     if !may_freeze {

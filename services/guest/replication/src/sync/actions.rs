@@ -7,7 +7,7 @@ use guestd_qemu::{
     vm::Vm,
     write_back,
 };
-use guestd_registry::{Change, Registry, Write, Writer, lease};
+use guestd_registry::{Caller, Change, Registry, lease};
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::{client::deadline, clock::now, telemetry::chain};
 use quorate_formats::guest::{VolumeId, start_timeout};
@@ -28,7 +28,7 @@ use super::{
     state_disks::{self, Unsent},
     volumes,
 };
-use crate::{Error, Result, check_lock, error::failed, peer, store};
+use crate::{Error, Result, error::failed, peer, store};
 
 /// How long a killed QEMU may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -121,7 +121,7 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<()> {
     let (registry, vmid, target) = (step.registry, step.vmid(), &next.primary);
     let loaded = registry.load_latest_vm_config(vmid).await?;
     // A locked guest stays, because only this node can finish or undo the operation that has locked it.
-    check_lock(vmid, &loaded.config)?;
+    let access = loaded.admit_failover(Caller::USER)?;
     let selection = store::selection(registry, vmid, &loaded.config).await?;
     if step.vm.is_none() && next.state == State::Current {
         check_other_copy(step, next).await?;
@@ -151,9 +151,7 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<()> {
     }
     let mut record = Transaction::default();
     store::put_sync(&mut record, vmid, next, step.stored()?.version);
-    let (writer, change) =
-        (Writer::Failover { vmid, owner: &registry.node }, Change::Move { to: target, config: None });
-    registry.write(Write::new(writer, &loaded, change).with(record)).await?;
+    registry.write(access.write(&loaded, Change::Move { to: target, config: None }).with(record)).await?;
     let message =
         format!("its disks on node '{}' have failed; it was moved to node '{target}'", registry.node);
     step.driver.announce(Priority::Error, &message);

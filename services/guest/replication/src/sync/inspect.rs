@@ -1,7 +1,7 @@
 //! `InspectReplica`: describes this node's copy to the guest's node, before that node relies on it.
 
 use guestd_fencing::Fencing;
-use guestd_registry::{Registry, parse_config};
+use guestd_registry::{LoadedConfig, Registry};
 use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::{
     guest::{VmConfig, VolumeId},
@@ -93,7 +93,7 @@ pub(super) async fn namesakes(
 async fn config_of(registry: &Registry, vmid: Vmid, caller: &str) -> Result<VmConfig> {
     let file = registry.store.get(&quorate_formats::paths::guest_config(caller, GuestKind::Vm, vmid)).await?;
     let not_owner = || wrong_role(vmid, format!("it is not a VM of node '{caller}'"));
-    Ok(parse_config(vmid, GuestKind::Vm, file.ok_or_else(not_owner)?)?.config)
+    Ok(LoadedConfig::parse(vmid, caller, GuestKind::Vm, file.ok_or_else(not_owner)?)?.config)
 }
 
 /// Why this node could not start the VM now, if there is a reason.

@@ -19,7 +19,7 @@ use crate::{
     admit::Caller,
     error::Error,
     guests::Guests,
-    ops::power::{hookscript, stop},
+    ops::power::{bulk::startup_of, hookscript, stop},
 };
 
 /// Time on top of a guest's timeout, for the forced stop and the cleanup.
@@ -97,9 +97,7 @@ pub(crate) async fn running(guests: &Guests, is_wanted: impl Fn(&Vmid) -> bool) 
             let loaded = guests.load_config(vmid).await.inspect_err(|error| {
                 tracing::warn!(vmid = vmid.get(), %error, "cannot read the guest's shutdown order; using the default");
             });
-            let loaded = loaded.ok();
-            let value = loaded.as_ref().and_then(|loaded| loaded.config.get("startup")).unwrap_or_default();
-            running.push((vmid, Startup::parse(value).unwrap_or_default()));
+            running.push((vmid, loaded.map(|loaded| startup_of(&loaded.config)).unwrap_or_default()));
         }
     }
     running

@@ -10,11 +10,10 @@ use std::{
 use guest_core::archive::{Name, Retention};
 use guestd_volumes::Place;
 use quorate_proto::guest::v1 as api;
-use quorate_storage::content::is_protected;
 use quorate_types::Vmid;
 
-use super::plan::Plan;
-use crate::{error::Error, guests::Guests};
+use super::{earlier_guests, plan::Plan};
+use crate::{checks::access::Access, error::Error, guests::Guests};
 
 /// Maximum size of an archive's notes, in bytes.
 pub(crate) const NOTES_MAX: usize = 64 << 10;
@@ -100,31 +99,27 @@ pub(crate) fn names(directory: &Path) -> Result<Vec<Name>, Error> {
     Ok(entries.iter().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
 }
 
-/// The archives on a storage, of one guest or of all, by name.
+/// `ListArchives`: those backups in a storage's listing whose name has a VMID, by name.
 pub(crate) async fn list(
     guests: &Guests,
+    access: Access,
     storage: &str,
     only: Option<Vmid>,
 ) -> Result<Vec<api::Archive>, Error> {
-    let online = guests.storages.backup_storage(storage).await?;
-    let directory = online.directory()?.join(DUMP);
-    let read = move || {
-        let examine = |name: Name| {
-            let path = directory.join(name.to_string());
-            // Skip an archive that was deleted concurrently.
-            let bytes = fs::metadata(&path).ok()?.len();
-            let notes = read_notes(&directory.join(format!("{name}.notes"))).unwrap_or_default();
-            Some((is_protected(&path), path, name, bytes, notes))
-        };
-        let wanted = names(&directory)?.into_iter().filter(|name| only.is_none_or(|vmid| vmid == name.vmid));
-        Ok::<_, Error>(wanted.filter_map(examine).collect::<Vec<_>>())
-    };
-    let mut found = Vec::new();
-    for (protected, path, name, bytes, notes) in online.io_as(read).await? {
-        found.push(api::Archive { protected, ..describe(guests, Some(storage), &path, name, bytes, notes) });
-    }
-    found.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(found)
+    guests.storages.backup_storage(storage).await?;
+    let mut backups = earlier_guests::list_content(guests, access, storage, "backup", only).await?;
+    backups.sort_by(|a, b| a.volume_id.cmp(&b.volume_id));
+    let archives = backups.into_iter().filter(|one| one.vmid != 0).map(|one| api::Archive {
+        path: one.path,
+        volume_id: one.volume_id,
+        vmid: one.vmid,
+        file_bytes: one.size_bytes,
+        node: guests.node.clone(),
+        notes: one.notes,
+        protected: one.protected,
+        of_earlier_guest: one.of_earlier_guest,
+    });
+    Ok(archives.collect())
 }
 
 /// The start of a text file beside an archive.
@@ -132,27 +127,6 @@ pub(super) fn read_notes(path: &Path) -> io::Result<String> {
     let mut notes = Vec::new();
     open(OpenOptions::new().read(true), path)?.take(NOTES_MAX as u64).read_to_end(&mut notes)?;
     Ok(String::from_utf8_lossy(&notes).into_owned())
-}
-
-/// The API representation of an unprotected archive.
-pub(crate) fn describe(
-    guests: &Guests,
-    storage: Option<&str>,
-    path: &Path,
-    name: Name,
-    bytes: u64,
-    notes: String,
-) -> api::Archive {
-    api::Archive {
-        path: path.display().to_string(),
-        volume_id: storage.map(|storage| format!("{storage}:backup/{name}")).unwrap_or_default(),
-        vmid: name.vmid.get(),
-        file_bytes: bytes,
-        node: guests.node.clone(),
-        notes,
-        protected: false,
-        of_earlier_guest: false,
-    }
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use super::{
     stop_mode, tar, unused,
 };
 use crate::{
-    error::{CopyError, Error, RegistryError, VolumeError},
+    error::{CopyError, Error, VolumeError},
     guests::{Guests, Task},
     ops::{power::start::check_restart, snapshot},
 };
@@ -166,8 +166,7 @@ async fn switch_to_copies(
         one.path = copy;
         one.mount.is_read_only = false;
     }
-    let copied = task.cancelled.run_until_cancelled(guests.containers.copy_images(vmid, &copies)).await;
-    copied.ok_or(RegistryError::Cancelled(vmid.get()))??;
+    task.until_cancelled(guests.containers.copy_images(vmid, &copies)).await??;
     pause.end().await;
     task.progress
         .log(format!("point-in-time copy of the volumes taken in {} ms", began.elapsed().as_millis()));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use guest_core::archive::{Name, name::Timestamp};
 use guestd_registry::{CREATE_LOCK, creation};
 use quorate_formats::content::{FileId, FileType};
+use quorate_proto::guest::v1::Content;
 use quorate_types::Vmid;
 
 use super::{archives::DUMP, retention};
@@ -61,6 +62,27 @@ pub(crate) async fn archives(
         Ok(names.into_iter().filter(|(_, name)| !is_present(*name)).map(|(id, _)| id).collect())
     };
     Ok(storage.io(examine).await?)
+}
+
+/// The content of a storage as the caller may see it, of one `content` type unless that is empty. It marks the archives of
+/// earlier guests for the storage's administrator, and omits them for everybody else.
+pub(crate) async fn list_content(
+    guests: &Guests,
+    access: Access,
+    storage: &str,
+    content: &str,
+    vmid: Option<Vmid>,
+) -> Result<Vec<Content>, Error> {
+    let mut contents = guests.contents.list_content(storage, content, vmid).await?;
+    let earlier =
+        archives(guests, storage, contents.iter().map(|one| one.volume_id.clone()).collect()).await?;
+    for one in &mut contents {
+        one.of_earlier_guest = earlier.contains(&one.volume_id);
+    }
+    if !earlier.is_empty() && !administers(guests, access, storage).await? {
+        contents.retain(|one| !one.of_earlier_guest);
+    }
+    Ok(contents)
 }
 
 /// Checks an ID that may name a backup. One without a time in its name may be of any guest.

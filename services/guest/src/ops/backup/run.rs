@@ -28,7 +28,7 @@ use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
 use quorate_types::{GuestKind, Reason, Vmid};
 
 use super::{
-    archives::{Destination, NOTES_MAX, describe, destination, existing_directory, open},
+    archives::{Destination, NOTES_MAX, destination, existing_directory, open},
     checksum,
     compression::Sink,
     container,
@@ -156,8 +156,16 @@ impl Backup<'_> {
         let _ = place.io(move || Ok(append_log(&log, &lines))).await;
         finished?;
         self.hook.run_cleanup("log-end").await;
-        let archive = describe(guests, storage.as_deref(), &path, name, bytes, notes);
-        Ok(api::Archive { protected: request.protected, ..archive })
+        Ok(api::Archive {
+            path: path.display().to_string(),
+            volume_id: storage.as_ref().map(|storage| format!("{storage}:backup/{name}")).unwrap_or_default(),
+            vmid: vmid.get(),
+            file_bytes: bytes,
+            node: guests.node.clone(),
+            notes,
+            protected: request.protected,
+            of_earlier_guest: false,
+        })
     }
 
     /// Returns the archived configuration and the size of the file.
@@ -210,10 +218,7 @@ impl Backup<'_> {
             written.and(forwarded.ok_or(RegistryError::Cancelled(vmid).into()))
         };
         let (tail, file_bytes) = task.run(work).await?;
-        task.cancelled
-            .run_until_cancelled(outlet.send(tail))
-            .await
-            .ok_or(RegistryError::Cancelled(vmid))??;
+        task.until_cancelled(outlet.send(tail)).await??;
         self.finish("a stream").await?;
         Ok(api::Archive { vmid, file_bytes, node: guests.node.clone(), ..api::Archive::default() })
     }

@@ -88,10 +88,7 @@ pub(super) async fn clone_guest(
                         .await?;
                 }
                 let state = state_to_clone(kind, vmid, current, &request.snapshot)?;
-                match kind {
-                    GuestKind::Vm => access.check_clone(vmid, &state)?,
-                    GuestKind::Container => access.check_container_clone(vmid, &state)?,
-                }
+                access.check_clone(kind, vmid, &state)?;
                 let (task, original) = (Some(&task), &state);
                 Cloner { guests, kind, request, progress, task, is_linked, original, access }.run().await
             };

@@ -79,7 +79,7 @@ pub(super) async fn clone_linked(
     if !may_link(request, obstacle)? {
         return Ok(None);
     }
-    access.check_clone(vmid, original)?;
+    access.check_clone(GuestKind::Vm, vmid, original)?;
     guest.widen(if is_unprepared { Intent::Convert } else { Intent::LinkDisks }, Caller::USER).await?;
     if is_unprepared {
         check_before_conversion(guests, request, access).await?;

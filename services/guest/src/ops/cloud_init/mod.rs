@@ -26,7 +26,7 @@ use quorate_formats::{
     },
     syntax::property::{self, Properties},
 };
-use quorate_proto::guest::v1::ConfigEntry;
+use quorate_proto::guest::v1::{ConfigEntry, SetConfigResponse};
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
@@ -34,7 +34,7 @@ use crate::{
     error::{Error, RegistryError, VmError, VolumeError},
     guests::Guests,
     ops::{
-        configure::{change::ConfigUpdate, password, resolver::host_resolver},
+        configure::{password, resolver::host_resolver},
         restore::vm::storage_for,
     },
 };
@@ -160,10 +160,11 @@ pub(crate) async fn ensure_cloud_init_volume(
 }
 
 /// With `cloudinit` in `hotplug`, gives a running VM the changes that were just stored. A failure is a warning in `update`.
-pub(crate) async fn hot_plug_cloud_init(guest: &mut Admitted<'_>, update: &mut ConfigUpdate) {
+pub(crate) async fn hot_plug_cloud_init(guest: &mut Admitted<'_>, update: &mut SetConfigResponse) {
     let (guests, vmid, config) = (guest.guests(), guest.vmid(), &guest.config);
     // A backup or a migration works with the present drive, even if the caller skips its lock.
-    if config.lock().is_some() || cloud_init::drive(config, vmid).is_none() || guests.vm(vmid).is_none() {
+    let is_locked = guest.admit(Intent::Control, Caller::USER).is_err();
+    if is_locked || cloud_init::drive(config, vmid).is_none() || guests.vm(vmid).is_none() {
         return;
     }
     let updated = async {

@@ -5,7 +5,7 @@ use guestd_container::{
     stage::{self, Located},
     volumes::format,
 };
-use guestd_registry::engine::Operation;
+use guestd_registry::{LoadedConfig, engine::Operation};
 use quorate_formats::guest::{
     VmConfig,
     container::{Interface, Mount, Source},
@@ -48,8 +48,7 @@ pub(crate) async fn allocate_for(
 /// Completes a value that is set: a NIC gets its MAC address, and a mount point its new volume, which `operation` owns.
 pub(crate) async fn resolve_container_value(
     guests: &Guests,
-    vmid: Vmid,
-    config: &VmConfig,
+    LoadedConfig { vmid, config, .. }: &LoadedConfig,
     (key, value): (&str, &str),
     operation: &Operation,
 ) -> Result<String, Error> {
@@ -68,7 +67,7 @@ pub(crate) async fn resolve_container_value(
     }
     match &mount.source {
         Source::New { storage, size } => {
-            let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+            let ids = IdMap::of(config).map_err(Error::setting(*vmid))?;
             let new = allocate_for(guests, operation, &mount, storage, bytes_of(*size)).await?;
             format(&guests.storages, &new, &ids).await?;
             Ok(new.mount.to_string())

@@ -23,9 +23,9 @@ use quorate_formats::guest::{
     network::{self, Nic},
     references, settings,
 };
+use quorate_proto::guest::v1::SetConfigResponse;
 use quorate_types::{GuestKind, Vmid};
 
-use super::change::ConfigUpdate;
 use crate::{
     admit::{Admitted, Caller, Intent, admit_holding},
     checks::{firewall, network_trial},
@@ -78,14 +78,14 @@ async fn check(guests: &Guests, vm: &Vm, change: &Change, next: &VmConfig, key: 
 pub(crate) async fn apply(
     guest: &mut Admitted<'_>,
     keys: &BTreeSet<&str>,
-    update: &mut ConfigUpdate,
+    update: &mut SetConfigResponse,
 ) -> Result<(), Error> {
     let has_work = keys
         .iter()
         .any(|key| network::number_of(key).is_some() || update.pending.iter().any(|one| one == key));
     let Some(vm) = changeable(guest.guests(), guest.vmid()).filter(|_| has_work) else { return Ok(()) };
     // A backup or a migration works with the VM's present devices, even if the caller skips its lock.
-    if guest.config.lock().is_some() {
+    if guest.admit(Intent::Control, Caller::USER).is_err() {
         return Ok(());
     }
     if !apply_all(guest, &vm, keys, &mut update.warnings).await {

@@ -17,7 +17,7 @@ use quorate_proto::guest::v1 as api;
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
-use self::change::{ConfigUpdate, change_config};
+use self::change::change_config;
 use crate::{
     admit::Caller,
     error::Error,
@@ -61,7 +61,7 @@ pub(crate) async fn set_config(
         }
         change_config(guests, operation, &request).await
     };
-    let ConfigUpdate { pending, digest, mut warnings } = match &imports {
+    let api::SetConfigResponse { pending, digest, mut warnings, .. } = match &imports {
         Some(task) => task.run(changed).await?,
         None => engine::run(guests, operation, changed).await?,
     };

@@ -4,30 +4,16 @@ use bytes::Bytes;
 use guestd_registry::LoadedConfig;
 use quorate_formats::{credentials::secrets, guest::VmConfig};
 use quorate_proto::guest::v1::{ConfigEntry, GetConfigRequest, GetConfigResponse};
-use quorate_types::Vmid;
 
 use super::change::apply_pending;
 use crate::{
     checks::access::Access,
     error::Error,
-    guests::Guests,
     ops::{cloud_init::mask_password, snapshot::sections::find_snapshot},
 };
 
 /// The current configuration, that of the next start, or that of a snapshot.
-pub(crate) async fn view_config(
-    guests: &Guests,
-    vmid: Vmid,
-    request: &GetConfigRequest,
-    access: Access,
-) -> Result<GetConfigResponse, Error> {
-    view(vmid, guests.node.clone(), guests.load_config(vmid).await?, request, access)
-}
-
-/// [`view_config`] for a configuration that `node` owns.
 pub(crate) fn view(
-    vmid: Vmid,
-    node: String,
     loaded: LoadedConfig,
     request: &GetConfigRequest,
     access: Access,
@@ -35,7 +21,7 @@ pub(crate) fn view(
     let digest = loaded.digest();
     let mut config = match request.snapshot.as_str() {
         "" => loaded.config,
-        name => find_snapshot(vmid, &loaded.config, name)?,
+        name => find_snapshot(loaded.vmid, &loaded.config, name)?,
     };
     let (pending, mut pending_deletions) = (config.pending(), config.pending_keys());
     pending_deletions.retain(|key| pending.get(key).is_none());
@@ -51,7 +37,7 @@ pub(crate) fn view(
         pending_deletions,
         digest,
         text: if access == Access::Full { loaded.text } else { masked(loaded.text) },
-        node,
+        node: loaded.node,
     })
 }
 
@@ -67,6 +53,8 @@ pub(crate) fn masked(file: Bytes) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use quorate_types::Vmid;
+
     use super::*;
     use crate::testing::{FakeStore, guests};
 
@@ -82,13 +70,13 @@ mod tests {
             |entries: &[ConfigEntry]| entries.iter().find(|one| one.key == "memory").unwrap().value.clone();
 
         let request = GetConfigRequest { current: true, ..Default::default() };
-        let now = view_config(&guests, vmid, &request, Access::Session).await.unwrap();
+        let now = view(guests.load_config(vmid).await.unwrap(), &request, Access::Session).unwrap();
         assert_eq!([memory(&now.entries), memory(&now.pending)], ["16", "32"]);
         assert_eq!(now.pending_deletions, ["cores"]);
         let request = GetConfigRequest { snapshot: "old".to_owned(), ..Default::default() };
-        let old = view_config(&guests, vmid, &request, Access::Session).await.unwrap();
+        let old = view(guests.load_config(vmid).await.unwrap(), &request, Access::Session).unwrap();
         assert_eq!(memory(&old.entries), "64");
         assert!(!format!("{now:?}{old:?}").contains("secret"));
-        assert_eq!(view_config(&guests, vmid, &request, Access::Full).await.unwrap().text, file);
+        assert_eq!(view(guests.load_config(vmid).await.unwrap(), &request, Access::Full).unwrap().text, file);
     }
 }

@@ -8,7 +8,7 @@ use guestd_container::{
 };
 use quorate_formats::guest::VmConfig;
 use quorate_proto::guest::v1::{AttachRequest, ContainerInterface};
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use super::Target;
 use crate::{
@@ -46,9 +46,7 @@ pub(crate) async fn find_terminal(guests: &Guests, vmid: Vmid, access: Access) -
 
 async fn running_container(guests: &Guests, vmid: Vmid) -> Result<(Arc<Container>, VmConfig), Error> {
     let config =
-        admit::check(guests, (vmid, quorate_types::GuestKind::Container), Intent::Observe, Caller::USER)
-            .await?
-            .config;
+        admit::check(guests, (vmid, GuestKind::Container), Intent::Observe, Caller::USER).await?.config;
     Ok((guests.containers.get(vmid).ok_or(RegistryError::NotRunning(vmid.get()))?, config))
 }
 
@@ -57,7 +55,7 @@ pub(crate) async fn container_interfaces(
     guests: &Guests,
     vmid: Vmid,
 ) -> Result<Vec<ContainerInterface>, Error> {
-    guestd_registry::config::require_container(vmid, guests.load_config(vmid).await?)?;
+    guests.load_config(vmid).await?.require(GuestKind::Container)?;
     let Some(container) = guests.containers.get(vmid) else { return Ok(Vec::new()) };
     Ok(container.interfaces().await?)
 }

@@ -18,13 +18,16 @@ use quorate_proto::guest::v1::{DestroyRequest, DestroyResponse};
 use quorate_types::Vmid;
 
 use crate::{
-    admit::{Caller, Intent, admit, check_not_ha_resource},
+    admit::{Caller, Intent, admit, check_ahead},
     checks::{firewall, privileges},
     error::Error,
     guests::Guests,
     ops::{
         disk::templates,
-        power::{stop, through_ha::stop_through_ha},
+        power::{
+            stop,
+            through_ha::{Handover, stop_through_ha},
+        },
     },
 };
 
@@ -35,15 +38,13 @@ pub(crate) async fn destroy(
     request: DestroyRequest,
 ) -> Result<DestroyResponse, Error> {
     let (caller, purge) = (Caller::user(request.skip_lock), request.purge);
+    let intent = if purge { Intent::Purge } else { Intent::Destroy };
     if request.force && guests.is_running(vmid) {
-        stop_for_destroy(guests, vmid, caller, purge).await?;
-    }
-    if !purge {
-        check_not_ha_resource(guests, vmid).await?;
+        stop_for_destroy(guests, vmid, intent, caller).await?;
     }
     // A tool finds its volume by name, which the next guest with this VMID gets. It may also rename a template's volume.
     guests.orphans.wait_briefly(vmid).await?;
-    let guest = admit(guests, vmid, Intent::Destroy, caller).await?;
+    let guest = admit(guests, vmid, intent, caller).await?;
     let mut volumes = own_volumes(guests, vmid, &guest.config).await?;
     let named: Vec<VolumeId> = volumes.iter().cloned().collect();
     volumes.extend(templates::with_renamed(guests, &guest.config, named).await);
@@ -119,13 +120,9 @@ async fn own_volumes(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<B
 }
 
 /// Stops a guest that is about to be destroyed, unless its protection, HA, its volumes or a storage tool would prevent that.
-async fn stop_for_destroy(guests: &Guests, vmid: Vmid, caller: Caller, purge: bool) -> Result<(), Error> {
-    let config = guests.load_latest_config(vmid).await?.config;
+async fn stop_for_destroy(guests: &Guests, vmid: Vmid, intent: Intent, caller: Caller) -> Result<(), Error> {
     // The stop that follows checks the config lock.
-    crate::admit::check_config(vmid, &config, Intent::Destroy, caller.skipping_lock())?;
-    if !purge {
-        check_not_ha_resource(guests, vmid).await?;
-    }
+    let config = check_ahead(guests, vmid, intent, caller.skipping_lock()).await?.config;
     guests.orphans.wait_briefly(vmid).await?;
     // The checks of `check_removable` that hold for open volumes.
     let volumes = Vec::from_iter(own_volumes(guests, vmid, &config).await?);
@@ -133,12 +130,11 @@ async fn stop_for_destroy(guests: &Guests, vmid: Vmid, caller: Caller, purge: bo
     volumes.iter().try_for_each(|volume| users.check(volume, Some(vmid)))?;
     guests.volumes.check_no_overlays(&volumes).await?;
     match stop::stop(guests, vmid, caller).await {
-        Err(Error::HaManaged(_)) if purge => {
-            stop_through_ha(guests, vmid, Duration::ZERO, true, caller).await
+        Err(Error::HaManaged(_)) if intent == Intent::Purge => {
+            stop_through_ha(guests, vmid, Duration::ZERO, true, Handover::Wait(caller)).await.map(drop)
         }
-        stopped => stopped,
+        stopped => stopped.map(drop),
     }
-    .map(drop)
 }
 
 /// Adds the writes that remove a guest from HA and from backup jobs.

@@ -4,7 +4,7 @@ use std::{ffi::OsStr, sync::Arc};
 
 use guest_core::container::IdMap;
 use guestd_container::{file_systems::FileSystems, stage, volumes::volume_failed};
-use guestd_registry::{lease, tools};
+use guestd_registry::tools;
 use quorate_formats::guest::{
     container::{Mount, ROOTFS},
     keys::KeyError,
@@ -19,24 +19,10 @@ use crate::{
     guests::Guests,
 };
 
-/// Admits the opening of a container's volumes, unless a task or another node uses them.
-pub(super) async fn admit_idle(guests: &Guests, vmid: Vmid) -> Result<Admitted<'_>, Error> {
+/// Admits the opening of a stopped container's volumes.
+pub(super) async fn admit_stopped(guests: &Guests, vmid: Vmid) -> Result<Admitted<'_>, Error> {
     let guest = admit(guests, (vmid, GuestKind::Container), Intent::OpenDisks, Caller::USER).await?;
-    if guests.tasks.is_busy(vmid) {
-        return Err(RegistryError::TaskRunning(vmid.get()).into());
-    }
-    if let Some(node) = lease::holder(guests, vmid).await?.0.filter(|node| *node != guests.node) {
-        return Err(RegistryError::LeaseHeld { vmid: vmid.get(), node }.into());
-    }
-    if !guests.is_running(vmid)
-        && let Some(node) = guests.fencing.late_writer(vmid).await?
-    {
-        let reason = format!(
-            "the fenced node '{node}' may still write to it; start the container once, which prevents that"
-        );
-        return Err(Error::container(vmid, ROOTFS)(reason));
-    }
-    Ok(guest)
+    if guests.is_running(vmid) { Err(RegistryError::Running(vmid.get()).into()) } else { Ok(guest) }
 }
 
 /// Runs `work` on the root file system and the wanted mount points.
@@ -46,7 +32,7 @@ async fn with<T: Send + 'static>(
     is_wanted: impl Fn(&Mount) -> bool,
     work: impl FnOnce(&FileSystems, &[Mount]) -> Result<T, guestd_container::Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let mut guest = admit_idle(guests, vmid).await?;
+    let mut guest = admit(guests, (vmid, GuestKind::Container), Intent::OpenDisks, Caller::USER).await?;
     let mut mounts = Mount::all(&guest.config).map_err(Error::setting(vmid))?;
     mounts.retain(|one| one.key == ROOTFS || is_wanted(one));
     let (ids, running) =
@@ -112,10 +98,7 @@ pub(crate) async fn check(
     request: api::CheckFileSystemRequest,
 ) -> Result<api::CheckFileSystemResponse, Error> {
     let vmid = Vmid::try_from(request.vmid)?;
-    let mut guest = admit_idle(&guests, vmid).await?;
-    if guests.is_running(vmid) {
-        return Err(RegistryError::Running(vmid.get()).into());
-    }
+    let mut guest = admit_stopped(&guests, vmid).await?;
     let mut mounts = Mount::all(&guest.config).map_err(Error::setting(vmid))?;
     mounts.retain(|one| one.key == request.key && is_writable_image(one));
     let located = guests.containers.locate_mounts(vmid, mounts).await?;

@@ -1,14 +1,12 @@
 //! `pvesm free`: deleting a file or a guest's volume that no guest needs.
 
 use engine_core::Record;
+use guestd_registry::Read;
 use quorate_daemon::telemetry::chain;
-use quorate_formats::{
-    content::FileId,
-    guest::{VmConfig, VolumeId},
-};
+use quorate_formats::{content::FileId, guest::VolumeId};
 
 use crate::{
-    admit::{Caller, Intent, check_config},
+    admit::{Caller, Intent},
     checks::access::Access,
     error::{Error, RegistryError, VolumeError},
     guests::Guests,
@@ -61,10 +59,10 @@ async fn check_owner_is_idle(guests: &Guests, volume: &VolumeId) -> Result<(), E
     if guests.tasks.is_busy(vmid) {
         return Err(RegistryError::TaskRunning(vmid.get()).into());
     }
-    let Some(placement) = guests.placement(vmid).await? else { return Ok(()) };
-    let file = guests.store.get_linearizable(&placement.config_path(vmid)).await?;
-    let config = file.and_then(|file| VmConfig::parse(&file.content).ok());
-    Ok(config.map_or(Ok(()), |config| check_config(vmid, &config, Intent::Configure, Caller::USER))?)
+    if let Some(owner) = guests.find_valid_config(vmid, Read::Latest).await? {
+        owner.admit(Intent::Configure, Caller::USER)?;
+    }
+    Ok(())
 }
 
 /// Only a guest's own node knows its tasks and its process. On LVM, that node would go on writing to the extents of a deleted

@@ -49,7 +49,7 @@ pub(crate) async fn begin_imports(
     }
     // `set_config` repeats these checks, but only after the copy.
     let loaded = admit::check(guests, (vmid, GuestKind::Vm), Intent::Configure, caller).await?;
-    admit::check_digest(vmid, &loaded, &request.digest)?;
+    loaded.check_digest(&request.digest)?;
     entries.iter().try_for_each(|entry| keys::check(&entry.key, &entry.value))?;
     let task = Task::begin(guests, vmid, ProgressSink::new(|_| ()))?;
     task.cancel_with(abandoned);

@@ -11,10 +11,10 @@ use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Reason, Vmid};
 use tonic::Code;
 
-use super::file_systems::admit_idle;
+use super::file_systems::admit_stopped;
 use crate::{
     admit::{Admitted, Caller, Intent, admit_holding},
-    error::{Error, RegistryError},
+    error::Error,
     guests::Guests,
     ops::migrate::container::RESTART,
 };
@@ -25,10 +25,7 @@ pub(crate) async fn mount(
     request: api::MountContainerRequest,
 ) -> Result<api::MountContainerResponse, Error> {
     let vmid = Vmid::try_from(request.vmid)?;
-    let mut guest = admit_idle(&guests, vmid).await?;
-    if guests.is_running(vmid) {
-        return Err(RegistryError::Running(vmid.get()).into());
-    }
+    let mut guest = admit_stopped(&guests, vmid).await?;
     // A recursive `chown` of the container must not reach the host's files.
     let (skipped, volumes): (Vec<Mount>, Vec<Mount>) =
         Mount::all(&guest.config).map_err(Error::setting(vmid))?.into_iter().partition(Mount::is_of_host);

@@ -22,9 +22,7 @@ use quorate_formats::{
     paths::DELETIONS,
     syntax::property,
 };
-use quorate_proto::guest::v1::{
-    GuestType, RescanChange, RescanVolumesRequest, RescanVolumesResponse, StrayVolume,
-};
+use quorate_proto::guest::v1::{RescanChange, RescanVolumesRequest, RescanVolumesResponse, StrayVolume};
 use quorate_storage::Plugin;
 use quorate_types::{GuestKind, Vmid};
 use tokio::{
@@ -37,7 +35,7 @@ use crate::{
     admit::{Caller, Intent, admit_holding},
     error::{Error, RegistryError, VolumeError},
     guests::Guests,
-    ops::snapshot::container::native::TEMPORARY,
+    ops::{snapshot::container::native::TEMPORARY, wanted_kind},
 };
 
 /// Limits the dry runs for all guests, which the health monitor repeats. On a hung storage, each occupies a thread.
@@ -253,12 +251,8 @@ async fn examine(
             }
         }
     }
-    let is_selected = is_local
-        && !matches!(
-            (request.r#type(), placement.as_ref().map(|placement| GuestKind::of_index(&placement.kind))),
-            (GuestType::VirtualMachine, Some(GuestKind::Container))
-                | (GuestType::Container, Some(GuestKind::Vm))
-        );
+    let kind = placement.as_ref().map(|placement| GuestKind::of_index(&placement.kind));
+    let is_selected = is_local && wanted_kind(request.r#type()).is_none_or(|wanted| kind == Some(wanted));
     let mut changes = Vec::new();
     if is_selected {
         changes = correct_sizes(guests, &mut config, volumes).await?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use engine_core::Record;
+use guestd_registry::Read;
 use guestd_volumes::has_linked_clones;
 use quorate_client::Priority;
 use quorate_formats::guest::{
@@ -12,8 +13,8 @@ use quorate_formats::guest::{
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
-    admit::{Admitted, Caller, Intent, admit, check_config, check_not_ha_resource},
-    error::{Error, RegistryError, VolumeError},
+    admit::{Admitted, Caller, Intent, admit, check_later_start},
+    error::{Error, VolumeError},
     guests::Guests,
     ops::{configure, snapshot::container::native::discard_temporary_snapshot},
 };
@@ -31,7 +32,6 @@ pub(crate) fn needs_base_images(vmid: Vmid, config: &VmConfig) -> bool {
 
 /// `qm template`.
 pub(crate) async fn make_template(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
-    check_not_ha_resource(guests, vmid).await?;
     convert(&mut admit(guests, (vmid, GuestKind::Vm), Intent::Convert, Caller::USER).await?).await?;
     guests.cluster_log(Priority::Info, format!("guest {vmid} is now a template")).await;
     Ok(())
@@ -143,9 +143,7 @@ pub(crate) async fn with_renamed(
 pub(crate) async fn check_startable(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
     let mut next = config.clone();
     next.apply_pending();
-    // A config lock ends, and so is no reason why the guest could never start.
-    next.remove("lock");
-    check_config(vmid, &next, Intent::Start { has_run: false }, Caller::USER)?;
+    check_later_start(vmid, &next)?;
     for reference in references::active(&next).iter().filter(|one| one.is_attached() && !one.is_read_only) {
         if let Some(volume) = reference.volume() {
             check_writable(guests, vmid, volume).await?;
@@ -165,19 +163,10 @@ pub(crate) async fn check_writable(guests: &Guests, vmid: Vmid, volume: &VolumeI
 }
 
 async fn is_template(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
-    let Some(placement) = guests.placement(vmid).await? else { return Ok(false) };
-    let file = guests.store.get(&placement.config_path(vmid)).await?;
-    Ok(file.is_some_and(|file| VmConfig::parse(&file.content).is_ok_and(|config| config.flag("template"))))
-}
-
-/// A guest becomes a template only while it is stopped, and stays one while it has linked clones.
-pub(crate) async fn check_template_change(guest: &Admitted<'_>, is_template: bool) -> Result<(), Error> {
-    let (guests, vmid, config) = (guest.guests(), guest.vmid(), &guest.config);
-    match (config.flag("template"), is_template) {
-        (false, true) if guests.is_running(vmid) => Err(RegistryError::Running(vmid.get()).into()),
-        (true, false) => check_no_linked_clones(guests, vmid, config, false).await,
-        _ => Ok(()),
-    }
+    Ok(guests
+        .find_valid_config(vmid, Read::Local)
+        .await?
+        .is_some_and(|loaded| loaded.config.flag("template")))
 }
 
 /// Rejects a guest that owns the base image of a linked clone. With `skips_offline`, a storage that cannot be reached is not

@@ -13,7 +13,7 @@ use quorate_types::Vmid;
 
 use crate::{
     admit::{Admitted, Caller, Intent, admit},
-    error::{Error, RegistryError, VolumeError},
+    error::{Error, VolumeError},
     guests::Guests,
     ops::configure::change::{apply_changes, revert_pending},
 };
@@ -39,7 +39,8 @@ pub(crate) async fn volumes_to_delete(
         return Ok(Doomed::default());
     }
     super::templates::wait_for_renames(guests, vmid).await?;
-    let mut guest = admit(guests, vmid, Intent::Configure, Caller::user(request.skip_lock)).await?;
+    let caller = Caller::user(request.skip_lock);
+    let mut guest = admit(guests, vmid, Intent::Configure, caller).await?;
     guest.check_digest(&request.digest)?;
     let mut doomed = references::active(&guest.config);
     doomed.retain(|one| {
@@ -49,9 +50,7 @@ pub(crate) async fn volumes_to_delete(
     if doomed.is_empty() {
         return Ok(Doomed::default());
     }
-    if guest.config.flag("protection") {
-        return Err(RegistryError::Protected(vmid.get()).into());
-    }
+    guest.widen(Intent::DeleteDisks, caller).await?;
     request.delete.retain(|key| !doomed.iter().any(|one| one.key == *key && one.is_unused()));
     let requested: Vec<VolumeId> =
         doomed.iter().filter_map(Reference::volume).map(VolumeId::without_base).collect();
@@ -125,11 +124,8 @@ pub(crate) async fn delete_unused(
     caller: Caller,
 ) -> Result<(String, Vec<VolumeId>), Error> {
     super::templates::wait_for_renames(guests, vmid).await?;
-    let mut guest = admit(guests, vmid, Intent::Configure, caller).await?;
+    let mut guest = admit(guests, vmid, Intent::DeleteDisks, caller).await?;
     guest.check_digest(expected_digest)?;
-    if guest.config.flag("protection") {
-        return Err(RegistryError::Protected(vmid.get()).into());
-    }
     let volumes = remove_unused(&mut guest, keys).await?;
     let volumes = super::templates::with_renamed(guests, &guest.config, volumes).await;
     let operation = guests.volumes.journal.begin(vmid);

@@ -18,7 +18,7 @@ use quorate_formats::guest::{
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
 use quorate_types::{GuestKind, Vmid};
 
-use super::{ID, check_config, volumes::with_sizes};
+use super::{ID, check_migration, volumes::with_sizes};
 use crate::{
     admit::Admitted,
     error::{Error, VolumeError},
@@ -91,7 +91,7 @@ async fn container_volumes(guest: &Admitted<'_>) -> Result<(Vec<GuestVolume>, Ve
 pub(crate) async fn finish_container_migration(guest: &mut Admitted<'_>, id: &str) -> Result<(), Error> {
     let (guests, vmid) = (&guest.guests().shared(), guest.vmid());
     if guest.config.get(ID).is_some() {
-        check_config(vmid, &guest.config, id)?;
+        check_migration(vmid, &guest.config, id)?;
     }
     if let Some(container) = guests.containers.get(vmid).filter(|_| guest.config.flag(RESTART))
         && let Some(shutdown_deadline) = container.shutdown_deadline()

@@ -48,7 +48,8 @@ fn conflict_error(vmid: Vmid, error: RegistryError) -> Error {
     }
 }
 
-fn check_config(vmid: Vmid, config: &VmConfig, id: &str) -> Result<(), Error> {
+/// Rejects a configuration that is not locked by the migration with this ID.
+fn check_migration(vmid: Vmid, config: &VmConfig, id: &str) -> Result<(), Error> {
     match config.get(ID) {
         Some(found) if found == id => Ok(()),
         Some(found) => Err(mismatch(vmid, format!("its configuration is locked by migration '{found}'"))),
@@ -70,9 +71,9 @@ mod tests {
     fn a_migration_is_known_by_its_id() {
         let vmid = Vmid::try_from(100).unwrap();
         let config = VmConfig::parse(b"lock: migrate\nmigrationid: m-1\n").unwrap();
-        assert!(check_config(vmid, &config, "m-1").is_ok());
+        assert!(check_migration(vmid, &config, "m-1").is_ok());
         for (config, id) in [(&config, "m-2"), (&VmConfig::default(), "m-1")] {
-            assert!(matches!(check_config(vmid, config, id), Err(Error::MigrationMismatch { .. })));
+            assert!(matches!(check_migration(vmid, config, id), Err(Error::MigrationMismatch { .. })));
         }
         for bad in ["", "M", "a b", &"a".repeat(65)] {
             assert!(check_id(bad).is_err(), "{bad}");

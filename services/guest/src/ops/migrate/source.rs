@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use engine_core::Phase;
-use guestd_container::host_mount;
 use guestd_qemu::{vm::Vm, write_back};
 use guestd_registry::owner;
 use guestd_replication::migration as replicated;
@@ -20,7 +19,7 @@ use quorate_proto::guest::v1::{
 use quorate_types::{GuestKind, Vmid};
 
 use super::{
-    ID, check_config, check_id, conflict_error,
+    ID, check_id, check_migration, conflict_error,
     container::{self, RESTART, finish_container_migration},
     flush, mismatch, vm,
     volumes::{foreign_volume_obstacles, map_volumes},
@@ -51,11 +50,8 @@ pub(crate) async fn begin_migration(
     // The config lock is checked below, because a retry finds its own.
     let mut guest = admit(guests, vmid, Intent::Migrate, caller.skipping_lock()).await?;
     // The commit would reject this only after the guest has been paused.
-    if guests.is_running(vmid)
-        && let Some(node) =
-            guestd_registry::lease::holder(guests, vmid).await?.0.filter(|node| *node != guests.node)
-    {
-        return Err(RegistryError::LeaseHeld { vmid: vmid.get(), node }.into());
+    if guests.is_running(vmid) {
+        guestd_registry::lease::check_not_elsewhere(guests, vmid).await?;
     }
     // Before the lock is set, so that missing volumes leave the guest unlocked.
     let mut begun = match guest.kind {
@@ -66,7 +62,7 @@ pub(crate) async fn begin_migration(
     // A retry finds its own ID and gets the same response.
     let is_retry = !check_only && guest.config.get(ID) == Some(id);
     if !is_retry {
-        admit::check_config(vmid, &guest.config, Intent::Migrate, caller)?;
+        guest.widen(Intent::Migrate, caller).await?;
     }
     if !is_retry && !check_only {
         guest.config.set("lock", "migrate");
@@ -100,7 +96,7 @@ pub(crate) async fn check_not_importing(guests: &Guests, vmid: Vmid) -> Result<(
 pub(crate) async fn end_migration(guests: &Arc<Guests>, vmid: Vmid, id: &str) -> Result<(), Error> {
     let guest_lock = guests.lock_guest(vmid).await;
     // A mount and a migration exclude each other, and the configuration of a mounted container cannot be loaded for a change.
-    if host_mount::is_mounted(&guests.storages.node, vmid) {
+    if guests.check_not_mounted(vmid).is_err() {
         return Ok(());
     }
     let mut guest = admit_holding(guests, vmid, &guest_lock, Intent::Configure, Caller::Recovery).await?;
@@ -111,7 +107,7 @@ pub(crate) async fn end_migration(guests: &Arc<Guests>, vmid: Vmid, id: &str) ->
         replicated::settle_roles(&guests.replication, vmid).await;
         return Ok(());
     }
-    check_config(vmid, &guest.config, id)?;
+    check_migration(vmid, &guest.config, id)?;
     super::remove_lock(&mut guest).await?;
     replicated::settle_roles(&guests.replication, vmid).await;
     Ok(())
@@ -143,9 +139,8 @@ pub(crate) async fn commit(guests: &Guests, request: &CommitRequest) -> Result<C
         flush::after_exit(guests, vmid).await?;
     }
     let mut guest = admit(guests, vmid, Intent::Configure, Caller::Recovery).await?;
-    check_config(vmid, &guest.config, id)?;
-    let mut transaction =
-        replicated::records(&guests.replication, vmid, (id, target.as_str()), &guest, volumes).await?;
+    check_migration(vmid, &guest.config, id)?;
+    let mut transaction = replicated::records(&guests.replication, &guest, (id, target), volumes).await?;
     map_volumes(&mut guest.config, volumes)?;
     let path = lease::path(vmid);
     if let Some(file) = guests.store.get(&path).await? {

@@ -4,12 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use guest_core::command_line::Running;
 use guestd_qemu::vm::{self, Vm};
-use guestd_registry::{Change, Write, Writer, lease, parse_config};
+use guestd_registry::{Read, lease};
 use guestd_replication::{migration as replicated, vm::Purpose};
-use quorate_formats::{
-    guest::{VmConfig, drive, references, settings, volume::Format},
-    paths,
-};
+use quorate_formats::guest::{VmConfig, drive, references, settings, volume::Format};
 use quorate_proto::guest::v1::{
     EndMigrationRequest, ResumeRequest, StartIncomingRequest, StartIncomingResponse, StopIncomingRequest,
     StopIncomingResponse,
@@ -18,13 +15,13 @@ use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
 
 use super::{
-    ID, check_config, check_id, conflict_error, container::finish_container_migration, mirror_targets,
+    ID, check_id, check_migration, conflict_error, container::finish_container_migration, mirror_targets,
     mismatch, volumes::map_volumes,
 };
 use crate::{
     admit::{Caller, Intent, admit, admit_incoming},
     checks,
-    error::{Error, RegistryError},
+    error::Error,
     guests::Guests,
     ops::power::{
         hookscript::{self, Phase},
@@ -40,7 +37,7 @@ pub(crate) async fn start_incoming(
     let vmid = Vmid::try_from(request.vmid)?;
     check_id(&request.migration_id)?;
     let mut config = VmConfig::parse(&request.config).map_err(Error::syntax(vmid))?;
-    check_config(vmid, &config, &request.migration_id)?;
+    check_migration(vmid, &config, &request.migration_id)?;
     let _admitted = admit_incoming(guests, vmid).await?;
     let had_qcow2_variables = mirror_targets::has_qcow2_variables(&config);
     map_volumes(&mut config, &request.volumes)?;
@@ -128,7 +125,7 @@ pub(crate) async fn resume(guests: &Arc<Guests>, vmid: Vmid, request: &ResumeReq
         return Ok(());
     }
     if !is_unlocked {
-        check_config(vmid, &guest.config, id)?;
+        check_migration(vmid, &guest.config, id)?;
     }
     if incoming.as_ref().is_some_and(|incoming| incoming != id) {
         return Err(mismatch(vmid, "its QEMU on this node does not belong to this migration"));
@@ -142,7 +139,9 @@ pub(crate) async fn resume(guests: &Arc<Guests>, vmid: Vmid, request: &ResumeReq
             vm.terminate().await?;
         }
         Some(vm) => {
-            ensure_lease(guests, vmid).await?;
+            if lease::check_not_elsewhere(guests, vmid).await? == 0 {
+                lease::restore(guests, vmid).await?;
+            }
             if request.stay_paused {
                 vm.activate_images().await?;
             } else {
@@ -183,14 +182,6 @@ async fn may_resume(guests: &Guests, vm: &Vm, is_unlocked: bool) -> Result<bool,
     Ok(lease::holder(guests, vm.vmid).await?.0.map_or(!is_unlocked, |node| node == guests.node))
 }
 
-async fn ensure_lease(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
-    match lease::holder(guests, vmid).await?.0 {
-        Some(node) if node == guests.node => Ok(()),
-        Some(node) => Err(RegistryError::LeaseHeld { vmid: vmid.get(), node }.into()),
-        None => Ok(lease::restore(guests, vmid).await?),
-    }
-}
-
 /// Aborts a migration whose source is not in the ring by unlocking its configuration. Without quorum the source cannot
 /// commit, and it sees the abort when it returns.
 pub(crate) async fn abort_for_offline_source(
@@ -203,18 +194,15 @@ pub(crate) async fn abort_for_offline_source(
     if lease::is_online(guests, owner).await? {
         return Err(Error::OwnerOnline { vmid: vmid.get(), node: owner.to_owned() });
     }
-    let kind =
-        guests.placement(vmid).await?.map_or(GuestKind::Vm, |placement| GuestKind::of_index(&placement.kind));
-    let path = paths::guest_config(owner, kind, vmid);
-    let file = guests.store.get_linearizable(&path).await?;
-    let file = file.ok_or_else(|| mismatch(vmid, format!("node '{owner}' no longer owns it")))?;
-    let loaded = parse_config(vmid, kind, file)?;
-    let mut config = loaded.config.clone();
-    check_config(vmid, &config, id)?;
-    config.remove("lock");
-    config.remove(ID);
-    let write = Write::new(Writer::Failover { vmid, owner }, &loaded, Change::Replace(&config));
-    guests.write(write).await.map(drop).map_err(|error| conflict_error(vmid, error))
+    // A read barrier, so that the owner is not looked up in an outdated replica.
+    guests.store.get_linearizable(&guests.vm_config_path(vmid)).await?;
+    let found = guests.find_config(vmid, Read::Local).await?.filter(|loaded| loaded.node == owner);
+    let mut loaded = found.ok_or_else(|| mismatch(vmid, format!("node '{owner}' no longer owns it")))?;
+    check_migration(vmid, &loaded.config, id)?;
+    let failover = loaded.admit_failover(Caller::Recovery)?;
+    loaded.config.remove("lock");
+    loaded.config.remove(ID);
+    guests.write(failover.save(&loaded)).await.map(drop).map_err(|error| conflict_error(vmid, error))
 }
 
 /// Whether an incoming QEMU has left `inmigrate`. Before that, QEMU would remember a `cont` and could run an incomplete VM.

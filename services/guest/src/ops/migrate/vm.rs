@@ -20,7 +20,7 @@ pub(super) async fn inspect(guest: &Admitted<'_>) -> Result<BeginMigrationRespon
     let (guests, vmid, config) = (guest.guests(), guest.vmid(), &guest.config);
     if config.lock().is_none() {
         check_not_importing(guests, vmid).await?;
-        guestd_registry::engine::check_settled(guests, vmid, config, |_| true)?;
+        guestd_registry::engine::check_settled(guests, guest, |_| true)?;
     }
     ensure_cloud_init_volume(guests, vmid, config).await?;
     let volumes = guest_volumes(guests, config).await?;

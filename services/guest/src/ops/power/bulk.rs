@@ -24,6 +24,11 @@ use crate::{
     guests::Guests,
 };
 
+/// A guest's `startup` setting. An invalid one draws a warning elsewhere, and must not prevent a start or a shutdown.
+pub(crate) fn startup_of(config: &VmConfig) -> Startup {
+    Startup::parse(config.get("startup").unwrap_or_default()).unwrap_or_default()
+}
+
 /// One run over many guests.
 pub(crate) struct Bulk {
     guests: Arc<Guests>,
@@ -115,10 +120,7 @@ impl Bulk {
                 Ok(_) if self.guests.fencing.state_of(vmid).await?.is_managed => {
                     self.progress.log(format!("skipping guest {vmid}, which is managed by HA"));
                 }
-                Ok(loaded) => {
-                    let startup = Startup::parse(loaded.config.get("startup").unwrap_or_default());
-                    selected.push((vmid, startup.unwrap_or_default()));
-                }
+                Ok(loaded) => selected.push((vmid, startup_of(&loaded.config))),
                 Err(error) => self.fail(vmid, &error.into()),
             }
         }

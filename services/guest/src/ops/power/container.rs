@@ -6,7 +6,7 @@ use guestd_container::launch;
 use guestd_fencing::RiskReport;
 use guestd_host::guard::check_lease;
 use quorate_client::Priority;
-use quorate_formats::guest::{VmConfig, settings::apply_supported_pending};
+use quorate_formats::guest::VmConfig;
 use quorate_types::{GuestKind, Vmid};
 
 use super::start::StartOptions;
@@ -15,7 +15,7 @@ use crate::{
     error::Error,
     guests::Guests,
     ops::{
-        configure::change::keeping_volumes, create::container::node_defaults, migrate,
+        configure::change::apply_supported_pending, create::container::node_defaults, migrate,
         supervisor::container::supervise,
     },
 };
@@ -25,7 +25,7 @@ pub(super) fn update_config(config: &mut VmConfig, options: &StartOptions) -> Re
     if options.paused {
         return Err(Error::invalid("paused", "a container cannot be started paused"));
     }
-    keeping_volumes(config, |config| apply_supported_pending(GuestKind::Container, config));
+    apply_supported_pending(GuestKind::Container, config);
     config.remove(migrate::container::RESTART);
     Ok(())
 }

@@ -82,7 +82,7 @@ pub(crate) async fn start_holding_lock(
     let mut guest = admit_start(guests, vmid, guest_lock, &options).await?;
     let (kind, for_ha, ha) = (guest.kind, options.caller.is_ha(), guest.ha().await?);
     templates::check_startable(guests, vmid, &guest.config).await?;
-    let findings = check_settings(guests, vmid, kind, &guest.config, for_ha, options.was_running).await?;
+    let findings = check_settings(guests, &guest, for_ha, options.was_running).await?;
     match kind {
         GuestKind::Vm => vm::update_config(guests, &mut guest.config, &options),
         GuestKind::Container => container::update_config(&mut guest.config, &options)?,
@@ -124,8 +124,8 @@ async fn admit_start<'a>(
         let reason = format!("the previous QEMU of guest {vmid} still waits for it");
         return Err(VolumeError::StorageHung { name, reason }.into());
     }
-    let intent =
-        Intent::Start { has_run: options.was_running || options.is_restart || options.stays_starting };
+    let has_run = options.was_running || options.is_restart || options.stays_starting;
+    let intent = if has_run { Intent::Restart } else { Intent::Start };
     let admitted = admit_holding(guests, vmid, guest_lock, intent, options.caller).await;
     // The shutdown may have begun during the admission, and it is a better explanation than the loss of quorum that it causes.
     if !guests.is_running(vmid) {

@@ -1,4 +1,4 @@
-//! A start or stop of an HA-managed guest changes its requested state. `hand_to_ha` then waits for HA; `queue_for_ha` does not.
+//! A start or stop of an HA-managed guest changes its requested state, in [`request_state`], and may then wait for HA.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use quorate_formats::ha::{
 use quorate_proto::ha::v1::{SetResourceRequest, Setting, ha_service_client::HaServiceClient};
 use quorate_types::{Reason, Vmid};
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::{reboot, stop};
 use crate::{
-    admit::{Caller, Intent, check_config},
+    admit::{self, Caller, Intent},
     error::{Error, HostError, VmError},
     guests::Guests,
 };
@@ -26,9 +26,28 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a stop waits for the manager to accept it.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns once the guest runs here, or HA has started it on another node.
-pub(crate) async fn start_through_ha(guests: &Guests, vmid: Vmid, caller: Caller) -> Result<(), Error> {
-    request_state(guests, vmid, RequestedState::Started, caller).await?;
+/// How a request for an HA guest is passed on. One that asks for neither fails with `HA_MANAGED`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Handover {
+    /// `queue_for_ha`: it ends once the state is requested, even of a locked guest.
+    Queue,
+    /// `hand_to_ha`: it waits for the result, and so is rejected if HA would not act on this caller's request now.
+    Wait(Caller),
+}
+
+impl Handover {
+    /// The handover that the fields of a request ask for.
+    pub(crate) fn of(queue_for_ha: bool, hand_to_ha: bool, caller: Caller) -> Option<Self> {
+        if queue_for_ha { Some(Self::Queue) } else { hand_to_ha.then_some(Self::Wait(caller)) }
+    }
+}
+
+/// Has HA start a guest. A wait ends once it runs here, or HA has started it on another node.
+pub(crate) async fn start_through_ha(guests: &Guests, vmid: Vmid, handover: Handover) -> Result<(), Error> {
+    request_state(guests, vmid, RequestedState::Started, handover).await?;
+    if handover == Handover::Queue {
+        return Ok(());
+    }
     let limit = Instant::now() + START_TIMEOUT;
     loop {
         // A start holds the lock until the guest runs.
@@ -50,23 +69,25 @@ pub(crate) async fn start_through_ha(guests: &Guests, vmid: Vmid, caller: Caller
     }
 }
 
-/// Gives HA's graceful shutdown `timeout`, and then kills the guest if `force` is set. Returns whether it did.
+/// Has HA stop a guest. A wait gives its graceful shutdown `timeout`, and then kills it if `force` is set. Returns whether it
+/// was killed, or `None` for a queued request.
 pub(crate) async fn stop_through_ha(
     guests: &Guests,
     vmid: Vmid,
     timeout: Duration,
     force: bool,
-    caller: Caller,
-) -> Result<bool, Error> {
-    request_state(guests, vmid, RequestedState::Stopped, caller).await?;
+    handover: Handover,
+) -> Result<Option<bool>, Error> {
+    request_state(guests, vmid, RequestedState::Stopped, handover).await?;
+    let Handover::Wait(caller) = handover else { return Ok(None) };
     // Until the manager has seen the request, the agent would restart a killed guest.
     wait_for_manager(guests, vmid).await?;
     // Longer than any shutdown, and safe to add to an instant.
     let limit = Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into()));
     while guests.is_running(vmid) && pause_until(vmid, limit).await? {}
     match (guests.is_running(vmid), force) {
-        (false, _) => Ok(false),
-        (true, true) => stop::stop(guests, vmid, Caller::of(true, caller.skips_lock())).await,
+        (false, _) => Ok(Some(false)),
+        (true, true) => stop::stop(guests, vmid, Caller::of(true, caller.skips_lock())).await.map(Some),
         (true, false) => Err(HostError::ShutdownTimeout { vmid: vmid.get(), timeout }.into()),
     }
 }
@@ -106,17 +127,32 @@ pub(crate) async fn check_start_after_rollback(guests: &Guests, vmid: Vmid) -> R
     reboot::check_ha_covers(guests, vmid).await
 }
 
+/// Changes the requested state. If this node's had does not respond, a queued request fails with `HA_MANAGED`, so that its caller
+/// can turn to that of another node.
 async fn request_state(
     guests: &Guests,
     vmid: Vmid,
     state: RequestedState,
-    caller: Caller,
+    handover: Handover,
 ) -> Result<(), Error> {
-    let intent =
-        if state == RequestedState::Started { Intent::Start { has_run: false } } else { Intent::Stop };
-    check_config(vmid, &guests.load_config(vmid).await?.config, intent, caller)?;
-    guests.fencing.check_ha_armed(vmid).await?;
-    Ok(write_state(guests, vmid, state, MANAGER_TIMEOUT).await?)
+    if let Handover::Wait(caller) = handover {
+        let intent = if state == RequestedState::Started { Intent::Start } else { Intent::Stop };
+        admit::check_ahead(guests, vmid, intent, caller).await?;
+        guests.fencing.check_ha_armed(vmid).await?;
+    }
+    let is_queued = handover == Handover::Queue;
+    let settings = vec![Setting { key: "state".to_owned(), value: state.to_string() }];
+    let request = SetResourceRequest { sid: vmid.to_string(), settings, ..Default::default() };
+    let request =
+        quorate_task::on_behalf(deadline(request, if is_queued { DEADLINE } else { MANAGER_TIMEOUT }));
+    let mut ha = HaServiceClient::new(daemon_channel(&guests.root, "had"));
+    ha.set_resource(request).await.map_err(|status| match status.code() {
+        Code::Unavailable | Code::DeadlineExceeded if is_queued => Error::HaManaged(vmid.get()),
+        _ => status.into(),
+    })?;
+    quorate_task::log(format!("guest {vmid} is managed by HA; requested the state '{state}'"));
+    quorate_task::accept();
+    Ok(())
 }
 
 /// The manager's record of the guest.
@@ -124,30 +160,6 @@ async fn ha_service(guests: &Guests, vmid: Vmid) -> Result<Option<status::Servic
     let file = guests.store.get(status::MANAGER).await?;
     let manager = file.and_then(|file| status::parse::<ManagerStatus>(&file.text()));
     Ok(manager.and_then(|mut manager| manager.service_status.remove(&Sid::from(vmid))))
-}
-
-/// Changes the requested state, even of a locked guest. If this node's had does not respond, the error is `HA_MANAGED`, so that
-/// the caller can turn to that of another node.
-pub(crate) async fn queue_for_ha(guests: &Guests, vmid: Vmid, state: RequestedState) -> Result<(), Error> {
-    write_state(guests, vmid, state, DEADLINE).await.map_err(|status| match status.code() {
-        Code::Unavailable | Code::DeadlineExceeded => Error::HaManaged(vmid.get()),
-        _ => status.into(),
-    })
-}
-
-async fn write_state(
-    guests: &Guests,
-    vmid: Vmid,
-    state: RequestedState,
-    timeout: Duration,
-) -> Result<(), Status> {
-    let settings = vec![Setting { key: "state".to_owned(), value: state.to_string() }];
-    let request = SetResourceRequest { sid: vmid.to_string(), settings, ..Default::default() };
-    let mut ha = HaServiceClient::new(daemon_channel(&guests.root, "had"));
-    ha.set_resource(quorate_task::on_behalf(deadline(request, timeout))).await?;
-    quorate_task::log(format!("guest {vmid} is managed by HA; requested the state '{state}'"));
-    quorate_task::accept();
-    Ok(())
 }
 
 /// Waits for the next poll; `false` if the time is up. A cancelled task only stops waiting.

@@ -48,7 +48,7 @@ pub(crate) struct LaunchOptions<'a> {
 /// Turns a configuration into that of the next start.
 pub(super) fn update_config(guests: &Guests, config: &mut VmConfig, options: &StartOptions) {
     if !options.keeps_pending {
-        apply_supported_pending(config);
+        apply_supported_pending(GuestKind::Vm, config);
     }
     instance_id::pin(guests, config);
     cloud_init::pending::clear(config);
@@ -142,7 +142,7 @@ async fn plan(
 pub(crate) async fn next_command_line(guests: &Guests, vmid: Vmid) -> Result<Vec<String>, Error> {
     let mut config = guests.load_vm_config(vmid).await?.config;
     checks::settings::check(vmid, GuestKind::Vm, &config)?;
-    apply_supported_pending(&mut config);
+    apply_supported_pending(GuestKind::Vm, &mut config);
     Ok(plan(guests, vmid, &config, None, false, None).await?.words())
 }
 

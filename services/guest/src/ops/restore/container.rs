@@ -113,7 +113,7 @@ pub(super) async fn unpack(
     unused.retain(|(key, _)| !present.contains(key));
     let located = allocate_restored(restorer, reservation, &mut config, unused).await?;
     // Now that its volumes are its own, and before anything is extracted.
-    access.check_container_clone(vmid, &config)?;
+    access.check_clone(GuestKind::Container, vmid, &config)?;
     let (old, mounts) = (reservation.old.as_ref(), Mount::all(&config).map_err(Error::setting(vmid))?);
     let keys = old.map(|old| replaced_keys(&archived, old, &mounts)).unwrap_or_default();
     let replaced = replaced_volumes(guests, vmid, old, &keys).await?;

@@ -69,7 +69,7 @@ pub(super) async fn open(
     let archived = read_config(&reader.header, vmid, trust)?;
     if access != Access::Full {
         let config = preview(vmid, &archived)?;
-        access.check_clone(vmid, &config)?;
+        access.check_clone(GuestKind::Vm, vmid, &config)?;
         bridges::check_archived(guests, access, &config, &request.entries).await?;
     }
     archived.remarks.iter().for_each(|remark| task.progress.log(remark.replace("VMID", &vmid.to_string())));

@@ -89,12 +89,8 @@ mod tests {
     #[test]
     fn a_snapshots_children_get_its_parent_when_it_goes() {
         let text = "memory: 16\nparent: c\n\n[a]\nsnaptime: 1\n\n[b]\nparent: a\nsnaptime: 2\n\n[c]\nparent: b\nsnaptime: 3\n";
-        let mut loaded = LoadedConfig {
-            kind: quorate_types::GuestKind::Vm,
-            config: VmConfig::parse(text.as_bytes()).unwrap(),
-            text: text.into(),
-            version: 1,
-        };
+        let mut loaded = LoadedConfig::vacant("100".parse().unwrap(), "hp1", quorate_types::GuestKind::Vm);
+        loaded.config = VmConfig::parse(text.as_bytes()).unwrap();
         let parents = |loaded: &LoadedConfig| -> Vec<String> {
             let of = |config: &VmConfig| config.get("parent").unwrap_or("-").to_owned();
             std::iter::once(of(&loaded.config))

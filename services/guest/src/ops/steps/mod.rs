@@ -96,7 +96,7 @@ async fn execute(guests: &Arc<Guests>, action: Action, mut scene: Scene<'_>) -> 
             }
         }
         Action::DeleteSnapshot(snapshot) => {
-            erase_snapshot(guests, operation.vmid(), scene.loaded(), &snapshot.name, snapshot.force).await?;
+            erase_snapshot(guests, scene.loaded(), &snapshot.name, snapshot.force).await?;
         }
         // The engine executes these itself.
         Action::Save

@@ -36,12 +36,10 @@ async fn write(
     (loaded, config): (&LoadedConfig, &VmConfig),
     others: Transaction,
 ) -> Result<(), Error> {
-    let access = guestd_registry::WriteAccess::new(
-        guests.lock_guest(operation.vmid()).await,
-        guests.replication.clone(),
-    );
-    let write = access.replace(loaded, config).with(others).recording(operation, next);
-    Ok(guests.write(write).await.map(drop).map_err(RegistryError::modified(access.vmid()))?)
+    let clearance = loaded.admit(crate::admit::Intent::Configure, crate::admit::Caller::Recovery)?;
+    let access = clearance.write_access(guests.lock_guest(loaded.vmid).await, guests.replication.clone());
+    let write = access.write(loaded, guestd_registry::Change::Replace(config));
+    Ok(guests.store_config(write.with(others).recording(operation, next)).await?)
 }
 
 async fn commit(
@@ -194,8 +192,7 @@ async fn a_lost_vmid_is_reported_even_if_the_winners_record_is_gone() {
     let (_root, guests) = guests("hp1", &configd);
     let operation = guests.volumes.journal.begin(vmid());
     let config = VmConfig::parse(b"lock: create\n").unwrap();
-    let free =
-        guestd_registry::LoadedConfig { kind: GuestKind::Vm, config, text: bytes::Bytes::new(), version: 0 };
+    let free = LoadedConfig { config, ..LoadedConfig::vacant(vmid(), "hp1", GuestKind::Vm) };
     let mut revocation = quorate_client::Transaction::default();
     revocation.delete(format!("{OPERATIONS}/100-1.json"), Some(1));
 

@@ -197,12 +197,11 @@ pub async fn before_write(
 impl WriteGuard for Replication {
     fn admit<'a>(
         &'a self,
-        vmid: Vmid,
         change: (&'a LoadedConfig, &'a VmConfig),
         transaction: &'a mut Transaction,
     ) -> BoxFuture<'a, Result<Permit, GuestError>> {
         Box::pin(async move {
-            match admit(self, vmid, change, transaction).await {
+            match admit(self, change, transaction).await {
                 Ok(permit) => Ok(permit.map(|permit| Box::new(permit) as _)),
                 Err(Error::Registry(error)) => Err(error),
                 Err(error) => {
@@ -218,13 +217,11 @@ impl WriteGuard for Replication {
 /// `transaction` gets the record with the new ones. The caller holds the guest lock, and the permit until it has committed.
 async fn admit(
     replication: &Replication,
-    vmid: Vmid,
     (loaded, config): (&LoadedConfig, &VmConfig),
     transaction: &mut Transaction,
 ) -> Result<Option<WritePermit>> {
-    let registry = &replication.registry;
-    let old = VmConfig::parse(&loaded.text);
-    let old = old.map_err(|source| GuestError::ConfigSyntax { vmid: vmid.get(), source })?;
+    let (registry, vmid) = (&replication.registry, loaded.vmid);
+    let old = VmConfig::parse(&loaded.text).map_err(GuestError::syntax(vmid))?;
     for volume in &(&borrowed(vmid, config) - &borrowed(vmid, &old)) {
         check_overwrite(registry, volume).await?;
     }

@@ -5,7 +5,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use guestd_registry::{Registry, task::ProgressSink};
+use guestd_registry::{Caller, Intent, Registry, task::ProgressSink};
 use quorate_client::Priority;
 use quorate_daemon::clock::now;
 use quorate_formats::{
@@ -20,7 +20,7 @@ use tonic::Code;
 
 use super::{check_primary, snapshot::has_failed_request};
 use crate::{
-    Error, Replication, Result, check_lock,
+    Error, Replication, Result,
     error::rejected,
     store::{self, Read, Stored},
     sync::{
@@ -39,11 +39,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// Compares the copies, and returns the number of compared bytes. A difference makes the replica stale.
 pub(crate) async fn verify(replication: &Replication, id: JobId, progress: &ProgressSink) -> Result<u64> {
     let (registry, vmid) = (&replication.registry, id.vmid);
-    let config = registry.load_latest_vm_config(vmid).await?.config;
-    check_lock(vmid, &config)?;
+    let loaded = registry.load_latest_vm_config(vmid).await?;
+    loaded.admit(Intent::Control, Caller::USER)?;
     let record = comparable(registry, vmid).await?.value;
     let (verifier, mut total) = (Verifier { driver: Driver::of(replication, vmid), record: &record }, 0);
-    let selection = store::selection(registry, vmid, &config).await?;
+    let selection = store::selection(registry, vmid, &loaded.config).await?;
     // The UEFI variables and the TPM's state are copied with a delay.
     for disk in selection.volumes.iter().filter(|disk| Slot::of(&disk.key).is_some()) {
         let bytes = registry.volumes.volume(&disk.volume).await?.virtual_bytes;
@@ -112,7 +112,7 @@ impl Verifier<'_> {
         let (registry, vmid) = (&self.driver.registry, self.driver.vmid);
         let _guest_lock = registry.lock_guest(vmid).await;
         // A migration or a backup pauses and resumes the VM without the guest lock.
-        check_lock(vmid, &registry.load_latest_vm_config(vmid).await?.config)?;
+        registry.load_latest_vm_config(vmid).await?.admit(Intent::Control, Caller::USER)?;
         self.unchanged().await?;
         let Some(vm) = registry.vm(vmid) else { return self.still_different(volume, blocks, end).await };
         // The lock keeps the driver from changing the VM. A stalled replica is still disconnected.

@@ -6,7 +6,6 @@ use guest_core::archive::{Name, Retention, name::Timestamp};
 use jiff::{civil::DateTime, tz::TimeZone};
 use quorate_proto::guest::v1::{GuestType, MarkedArchive, PruneMark, PruneOptions};
 use quorate_storage::content::is_protected;
-use quorate_types::GuestKind;
 
 use super::{Identity, Since, delete, is_unmarked, own_archives, recorded_creation, superfluous, wall_clock};
 use crate::{
@@ -102,7 +101,6 @@ fn mark(
 }
 
 fn describe(storage: &str, name: Name, mark: PruneMark) -> MarkedArchive {
-    let kind = if name.kind == GuestKind::Vm { GuestType::VirtualMachine } else { GuestType::Container };
     let Timestamp { year, month, day, hour, minute, second } = name.begun;
     let [month, day, hour, minute, second] = [month, day, hour, minute, second].map(u8::cast_signed);
     let begun = DateTime::new(year.cast_signed(), month, day, hour, minute, second, 0);
@@ -110,7 +108,7 @@ fn describe(storage: &str, name: Name, mark: PruneMark) -> MarkedArchive {
     MarkedArchive {
         volume_id: format!("{storage}:backup/{name}"),
         vmid: name.vmid.get(),
-        r#type: kind.into(),
+        r#type: guestd_registry::rpc::guest_type(name.kind).into(),
         start_seconds: begun.map_or(0, |time| time.as_second()),
         mark: mark.into(),
     }

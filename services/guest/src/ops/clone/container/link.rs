@@ -53,7 +53,7 @@ pub(crate) async fn prepare_linked_clone(
         return Ok(true);
     }
     guest.widen(Intent::Convert, Caller::USER).await?;
-    access.check_container_clone(vmid, &portable(&guest.config))?;
+    access.check_clone(GuestKind::Container, vmid, &portable(&guest.config))?;
     check_before_conversion(guests, request, access).await?;
     // This creates the directories of the mount points, which a backup needs in the read-only root. It finds no volume
     // after an interrupted conversion, which has done the same.

@@ -13,7 +13,7 @@ use quorate_types::Vmid;
 use super::sequence::Cloner;
 use crate::{
     admit::Reservation,
-    error::{Error, RegistryError},
+    error::Error,
     guests::Task,
     ops::{
         configure::container::renew_mac_addresses,
@@ -81,7 +81,7 @@ pub(super) async fn copy(
         pause.end().await;
         guests.containers.copy_images(vmid, &later).await
     };
-    task.cancelled.run_until_cancelled(images).await.ok_or(RegistryError::Cancelled(vmid.get()))??;
+    task.until_cancelled(images).await??;
     for (from, new) in &subvolumes {
         copy_files(guests, task, from, new).await?;
     }

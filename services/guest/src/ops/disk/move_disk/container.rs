@@ -12,7 +12,7 @@ use quorate_types::Vmid;
 
 use super::Copied;
 use crate::{
-    error::{Error, RegistryError},
+    error::Error,
     guests::{Guests, Task},
     ops::{configure::container::allocate_for, disk::files::copy_files},
 };
@@ -58,8 +58,7 @@ pub(super) async fn copy(
         copy_files(guests, task, &from, &new).await?;
     } else {
         let copies = [(from, guests.containers.destination(&new).await?)];
-        let copied = task.cancelled.run_until_cancelled(guests.containers.copy_images(vmid, &copies)).await;
-        copied.ok_or(RegistryError::Cancelled(vmid.get()))??;
+        task.until_cancelled(guests.containers.copy_images(vmid, &copies)).await??;
     }
     task.check_cancelled()?;
     guests.volumes.check_copy(&volume).await?;

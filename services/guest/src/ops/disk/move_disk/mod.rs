@@ -10,10 +10,10 @@ mod vm;
 use std::sync::Arc;
 
 use guestd_qemu::{mirror, vm::Vm};
-use guestd_registry::CREATE_LOCK;
+use guestd_registry::{CREATE_LOCK, LoadedConfig};
 use guestd_replication::guard;
 use quorate_client::Priority;
-use quorate_formats::guest::{VmConfig, VolumeId, container::Mount, keys::KeyError, references};
+use quorate_formats::guest::{VolumeId, container::Mount, keys::KeyError, references};
 use quorate_proto::guest::v1::MoveDiskRequest;
 use quorate_types::{GuestKind, Vmid};
 
@@ -95,7 +95,7 @@ async fn plan_move(guest: &Admitted<'_>, request: &MoveDiskRequest) -> Result<(V
 
 /// Like [`check_movable`], and also rejects the deletion of a volume that another guest needs.
 async fn check_source(guest: &Admitted<'_>, request: &MoveDiskRequest, old: &VolumeId) -> Result<(), Error> {
-    check_movable(guest.vmid(), guest.kind, &guest.config, request, old)?;
+    check_movable(guest, request, old)?;
     if request.delete {
         guest.guests().volumes.check_removable(guest.vmid(), &[old.without_base()]).await?;
     }
@@ -103,14 +103,9 @@ async fn check_source(guest: &Admitted<'_>, request: &MoveDiskRequest, old: &Vol
 }
 
 /// Rejects a volume that something else in the configuration needs, or that the guest may not delete.
-fn check_movable(
-    vmid: Vmid,
-    kind: GuestKind,
-    config: &VmConfig,
-    request: &MoveDiskRequest,
-    old: &VolumeId,
-) -> Result<(), KeyError> {
-    let (key, old, guest) = (request.disk.as_str(), old.without_base(), noun(kind));
+fn check_movable(loaded: &LoadedConfig, request: &MoveDiskRequest, old: &VolumeId) -> Result<(), KeyError> {
+    let (key, old, guest, config) =
+        (request.disk.as_str(), old.without_base(), noun(loaded.kind), &loaded.config);
     let reject = |reason: String| Err(KeyError::new(key, reason));
     if config.pending_keys().iter().any(|pending| pending == key) {
         return reject(format!("it has a pending change; restart the {guest} first"));
@@ -121,7 +116,9 @@ fn check_movable(
     if let Some(other) = mentions.iter().find(|one| request.delete || one.is_attached()) {
         return reject(format!("its volume is also used by {}", other.label()));
     }
-    if request.delete && (old.owner() != Some(vmid) || config.flag("protection")) {
+    let may_delete =
+        old.owner() == Some(loaded.vmid) && loaded.admit(Intent::DeleteDisks, Caller::USER).is_ok();
+    if request.delete && !may_delete {
         return reject(format!("--delete needs an unprotected {guest} that owns the volume"));
     }
     Ok(())
@@ -181,14 +178,13 @@ mod tests {
     fn only_a_volume_that_nothing_else_needs_is_moved() {
         let text = "rootfs: thin:vm-100-disk-0,size=1G\nmp0: /srv,mp=/srv\nmp1: thin:vm-101-disk-0,mp=/other\n\
             mp2: thin:vm-100-disk-1,mp=/data\n\n[old]\nrootfs: thin:vm-100-disk-0,size=1G\n";
-        let config = VmConfig::parse(text.as_bytes()).unwrap();
+        let mut loaded = LoadedConfig::vacant("100".parse().unwrap(), "hp1", GuestKind::Container);
+        loaded.config = quorate_formats::guest::VmConfig::parse(text.as_bytes()).unwrap();
         let outcome = |disk: &str, storage: &str, delete| {
             let request =
                 MoveDiskRequest { disk: disk.into(), storage: storage.into(), delete, ..Default::default() };
-            let movable = container::find(&config, &request).and_then(|(_, volume)| {
-                check_movable("100".parse().unwrap(), GuestKind::Container, &config, &request, &volume)
-                    .map(|()| volume)
-            });
+            let movable = container::find(&loaded.config, &request)
+                .and_then(|(_, volume)| check_movable(&loaded, &request, &volume).map(|()| volume));
             match movable {
                 Ok(volume) => volume.to_string(),
                 Err(error) => error.to_string(),

@@ -35,7 +35,7 @@ use super::{
     sections::{find_snapshot, remove_section, rolled_back},
 };
 use crate::{
-    admit::{Admitted, Caller, Intent, check_config},
+    admit::{Admitted, Caller, Intent},
     error::{Error, RegistryError, VmError, VolumeError},
     guests::Guests,
     ops::{
@@ -150,7 +150,7 @@ pub(super) async fn take(
     replicated::prepare(guests, vmid, name, &native).await?;
     native::prepare_snapshot(guest, operation, (name, &*snapshot), &native).await?;
     for disk in &unlisted {
-        if delete_from_image(guests, vmid, &guest.config, (&disk.volume, name), false).await? {
+        if delete_from_image(guests, guest, (&disk.volume, name), false).await? {
             let message = format!("guest {vmid}: deleted an unlisted snapshot '{name}' from {}", disk.volume);
             guests.cluster_log(Priority::Warning, message).await;
         }
@@ -193,7 +193,7 @@ pub(super) async fn plan_deletion(
     force: bool,
 ) -> Result<Vec<VolumeId>, Error> {
     if !force {
-        delete_from_images(guest.guests(), guest.vmid(), &guest.config, (name, snapshot), true).await?;
+        delete_from_images(guest.guests(), guest, (name, snapshot), true).await?;
     }
     Ok(memory::volume_of(snapshot).into_iter().chain(tpm_copy(snapshot)).collect())
 }
@@ -201,17 +201,15 @@ pub(super) async fn plan_deletion(
 /// Deletes an incomplete snapshot of a VM or a container from its volumes, and its section from `loaded`.
 pub(crate) async fn erase_snapshot(
     guests: &Guests,
-    vmid: Vmid,
     loaded: &mut LoadedConfig,
     name: &str,
     force: bool,
 ) -> Result<(), Error> {
+    let vmid = loaded.vmid;
     let snapshot = find_snapshot(vmid, &loaded.config, name)?;
     replicated::before_deletion(&guests.replication, vmid, name).await;
     let unless_forced = |error| if force { Ok(()) } else { Err(error) };
-    delete_from_images(guests, vmid, &loaded.config, (name, &snapshot), false)
-        .await
-        .or_else(unless_forced)?;
+    delete_from_images(guests, loaded, (name, &snapshot), false).await.or_else(unless_forced)?;
     delete_native_snapshots(guests, vmid, name, &snapshot, false).await.or_else(unless_forced)?;
     replicated::delete(guests, vmid, name, &snapshot).await.map_err(Error::from).or_else(unless_forced)?;
     if let Some(vm) = guests.vm(vmid).filter(|_| memory::volume_of(&snapshot).is_some()) {
@@ -238,8 +236,7 @@ pub(crate) async fn erase_snapshot(
 /// run only checks.
 async fn delete_from_images(
     guests: &Guests,
-    vmid: Vmid,
-    now: &VmConfig,
+    loaded: &LoadedConfig,
     (name, snapshot): (&str, &VmConfig),
     is_dry_run: bool,
 ) -> Result<(), Error> {
@@ -248,9 +245,9 @@ async fn delete_from_images(
         let covered = all.iter().filter(|one| one.is_attached() && is_covered(one));
         covered.filter_map(Reference::volume).map(VolumeId::without_base).collect()
     };
-    let attached = writable(now);
+    let (vmid, attached) = (loaded.vmid, writable(&loaded.config));
     for volume in writable(snapshot).iter().filter(|volume| volume.format() == Format::Qcow2) {
-        match delete_from_image(guests, vmid, now, (volume, name), is_dry_run).await {
+        match delete_from_image(guests, loaded, (volume, name), is_dry_run).await {
             Err(error)
                 if attached.contains(volume)
                     && !matches!(
@@ -274,16 +271,16 @@ async fn delete_from_images(
 /// Deletes all snapshots of this name from a qcow2 image, oldest first, and returns whether there was one.
 async fn delete_from_image(
     guests: &Guests,
-    vmid: Vmid,
-    now: &VmConfig,
+    loaded: &LoadedConfig,
     (volume, name): (&VolumeId, &str),
     is_dry_run: bool,
 ) -> Result<bool, Error> {
-    let count = count_snapshots(guests, volume, name).await?;
+    let (vmid, count) = (loaded.vmid, count_snapshots(guests, volume, name).await?);
     if count == 0 {
         return Ok(false);
     }
-    check_config(vmid, now, Intent::WriteDisks, Caller::Recovery)?;
+    // The deletion was admitted as a change of the configuration, but this part of it writes to an image.
+    loaded.admit(Intent::WriteDisks, Caller::Recovery)?;
     templates::check_writable(guests, vmid, volume).await?;
     guests.volumes.users_of(std::slice::from_ref(volume)).await?.check_snapshot(volume, vmid, name)?;
     let vm = guests.vm(vmid);
@@ -291,7 +288,7 @@ async fn delete_from_image(
     let is_open = |one: &Reference| {
         written.contains(&one.key) && one.volume().map(VolumeId::without_base) == Some(volume.without_base())
     };
-    let open = references::disks(now, is_open).unwrap_or_default();
+    let open = references::disks(&loaded.config, is_open).unwrap_or_default();
     if is_dry_run && !open.is_empty() {
         check_room_for_list(guests, volume, count).await?;
     }

@@ -1,10 +1,8 @@
 //! Snapshots of a VM that has volumes with [native](super::native) snapshots.
 
-use std::fs::File;
-
 use guestd_qemu::vm::Vm;
 use guestd_replication::snapshot as replicated;
-use quorate_formats::guest::{VmConfig, VolumeId, references::Disk, volume::Access};
+use quorate_formats::guest::{VmConfig, VolumeId, references::Disk};
 use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 
@@ -21,20 +19,9 @@ pub(super) async fn snapshot_together(
     volumes: &[VolumeId],
     live: &[Disk],
 ) -> Result<(), Error> {
-    let mut devices = Vec::new();
-    for volume in volumes.iter().filter(|_| vm.is_some()) {
-        let (storage, image) = guests.volumes.open_volume(volume).await?;
-        if image.access == Access::Device {
-            devices.push((storage, image.path));
-        }
-    }
+    let flush = guests.prepare_flush(if vm.is_some() { volumes } else { &[] }).await?;
     let create = async {
-        // With `cache=unsafe`, the pause leaves writes in the page cache, which ZFS and Ceph do not see.
-        for (storage, path) in devices {
-            let sync =
-                move || File::open(&path).and_then(|device| device.sync_data()).map_err(Error::file(&path));
-            storage.io_as(sync).await?;
-        }
+        flush.await?;
         for volume in volumes {
             guests.storages.snapshot_volume(volume, SnapshotAction::Create, name).await?;
         }
