@@ -1,4 +1,4 @@
-"""Checks of whatever the page shows: accessibility in both themes, and the width on small screens."""
+"""Checks of whatever the page shows: accessibility in both themes, and that nothing is cut off on any screen."""
 
 from browser import HERE, Browser
 
@@ -13,6 +13,16 @@ OPTIONS = {"light": {}, "dark": {"runOnly": ["color-contrast", "link-in-text-blo
 # Tables and code may scroll sideways, but not the page or a view.
 OVERFLOW = """Math.max(...[...document.querySelectorAll("html, main, .view, .dialog")].map((one) =>
     one.scrollWidth - one.clientWidth))
+"""
+# Tabs and actions that a user would have to scroll sideways to find.
+OUT_OF_SIGHT = """[...document.querySelector(given[0]).querySelectorAll(".tabs a, .button")]
+    .filter((control) => {
+        if (!control.checkVisibility() || control.matches(".skip")) return false;
+        const { left, right } = control.getBoundingClientRect();
+        const frame = (control.closest(".table, .tabs") ?? document.body).getBoundingClientRect();
+        return left < Math.max(frame.left, 0) - 1 || right > Math.min(frame.right, innerWidth) + 1;
+    })
+    .map((control) => control.computedName)
 """
 
 
@@ -36,6 +46,7 @@ def audit(page: Browser, name: str, within: str = "html") -> list[str]:
         page.frame()
         if (excess := page.run(OVERFLOW)) > 0:
             faults.append(f"{name}: {excess} px too wide for a {size}")
+        faults += [f"{name}: {control!r} is out of sight on a {size}" for control in page.run(OUT_OF_SIGHT, within)]
         if size != "desktop":
             page.picture(f"{name}-{size}")
     return faults

@@ -12,7 +12,7 @@ from webdriver import PATIENCE_SECONDS, Driver, DriverError
 HERE = Path(__file__).parent
 ELEMENT = "element-6066-11e4-a52e-4f735466cecf"
 # The width and height of windows, and whether they have a touch screen.
-SIZES = {"phone": (390, 844, True), "tablet": (768, 1024, True), "desktop": (1300, 860, False)}
+SIZES = {"phone": (390, 844, True), "tablet": (768, 1024, True), "desktop": (1280, 860, False)}
 # WebDriver's codes for keys.
 ENTER, ESCAPE, SELECT_ALL, BACKSPACE = "\ue007", "\ue00c", "\ue009a\ue000", "\ue003"
 # The element was replaced or covered between finding and using it.
@@ -149,6 +149,10 @@ class Browser:
         """Types into whatever has the focus."""
         actions = [{"type": kind, "value": key} for key in text for kind in ("keyDown", "keyUp")]
         self.driver.call("POST", "/actions", {"actions": [{"type": "key", "id": "keyboard", "actions": actions}]})
+
+    def press(self, name: str, role: str = "button", within: str = "") -> None:
+        """Focuses a control once it is enabled, and presses Enter."""
+        self._use(role, name, within, lambda element: self._send(element, "value", text=ENTER))
 
     def settle(self) -> None:
         """Waits until nothing on the page is loading."""

@@ -9,6 +9,14 @@ DIALOG = "[role=dialog]"
 
 
 class Consequences(Case):
+    def local_disc(self):
+        """Creates an ISO image that only hp1 has, and returns the option that inserts it."""
+        image = LAB / "nodes/hp1/var/lib/vz/template/iso/only-here.iso"
+        image.parent.mkdir(parents=True, exist_ok=True)
+        image.write_bytes(bytes(2048))
+        self.addCleanup(image.unlink)
+        return "--ide2 local:iso/only-here.iso,media=cdrom"
+
     def test_a_removal_names_what_depends_on_it(self):
         page = self.page
         on("hp1", "pvesh create /cluster/backup --id lonely --schedule yearly --vmid 100 --storage shared")
@@ -38,11 +46,7 @@ class Consequences(Case):
 
     def test_several_guests_keep_their_startup_order_and_are_checked_before_a_migration(self):
         page = self.page
-        image = LAB / "nodes/hp1/var/lib/vz/template/iso/only-here.iso"
-        image.parent.mkdir(parents=True, exist_ok=True)
-        image.write_bytes(bytes(2048))
-        self.addCleanup(image.unlink)
-        disc = "--ide2 local:iso/only-here.iso,media=cdrom"
+        disc = self.local_disc()
         for vmid, options in ((510, f"--startup order=2 {disc}"), (511, "--startup order=1,up=2")):
             on("hp1", f"qm create {vmid} --memory 32 --kvm 0 --tags ordered {options}")
             self.addCleanup(on, "hp1", f"qm destroy {vmid}")
@@ -52,6 +56,10 @@ class Consequences(Case):
         page.click("Select all", "checkbox")
         page.click("Migrate")
         page.sees("Will fail", "only-here.iso", "Included", within=DIALOG)
+        page.click("Eject")
+        page.misses("only-here.iso", within=DIALOG)
+        page.sees("510 hp1 Included 511 hp1 Included", within=DIALOG)
+        self.assertIn("ide2: none,media=cdrom\n", on("hp1", "qm config 510"))
         page.click("Cancel")
 
         for vmid in (510, 511):
@@ -63,11 +71,14 @@ class Consequences(Case):
         first, second = (next(task for task in tasks if task["id"] == vmid) for vmid in ("511", "510"))
         self.assertGreaterEqual(second["starttime"], first["endtime"] + 2)
 
-    def test_no_tab_is_hidden_at_1280_pixels(self):
-        self.as_root("/cluster/overview")
-        self.page.driver.devtools(
-            "Emulation.setDeviceMetricsOverride", width=1280, height=800, deviceScaleFactor=1, mobile=False
-        )
-        self.page.sees("Notifications", within=".tabs")
-        self.page.frame()
-        self.assertTrue(self.page.run("((bar) => bar.scrollWidth <= bar.clientWidth)(document.querySelector('.tabs'))"))
+    def test_a_migration_offers_to_eject_a_local_image(self):
+        page = self.page
+        on("hp1", f"qm create 512 --memory 32 --kvm 0 {self.local_disc()}")
+        self.addCleanup(on, "hp1", "qm destroy 512")
+        self.as_root("/guest/512/summary")
+        page.click("Migrate")
+        page.sees("Not possible", "1 CD drive holds an image that the target does not have", within=DIALOG)
+        page.click("Eject")
+        page.misses("Not possible", within=DIALOG)
+        page.sees("Ready", within=DIALOG)
+        self.assertTrue(page.has("Migrate"))

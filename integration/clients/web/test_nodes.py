@@ -42,8 +42,10 @@ class Nodes(Case):
         page.picture("no-quorum")
         self.assertFalse(page.has("Edit"))
 
+        page.click("What to do", "link")
+        page.sees("Only if they are powered off and will stay off, run pvecm expected 1")
         page.go("/cluster/health")
-        page.sees("Offline since")
+        page.sees("Offline since", "If it will not return")
         for node in ("hp1", "hp3"):
             playground("start", node)
         page.sees("Quorate 3 of 3 votes")

@@ -48,7 +48,9 @@ class Placement(Case):
         page.click("Add to HA")
         self.addCleanup(on, "hp2", "pct stop 103")
         self.addCleanup(self.leave_ha, "ct:103")
-        page.sees("Running", "HA: started", within=HEAD)
+        page.sees("Running", within=HEAD)
+        # A container's protection also depends on the host's watchdog.
+        page.wait("HA's verdict", "/HA: (not )?protected/.test(probe.text(given[0]))", HEAD)
 
         page.go("/cluster/ha")
         page.click("Create rule")
@@ -103,7 +105,7 @@ class Placement(Case):
         page.sees("Only on hp2 (2), hp3", within=RULES)
         page.go("/guest/103/placement")
         page.click("After a failure")
-        page.sees("If hp2 fails, HA recovers it on hp3")
+        page.sees("If hp2 fails, HA's plan has a place for it on hp3")
         page.go("/cluster/ha")
         page.menu("Actions for pinned", "Disable")
         page.sees("Disabled", within=RULES)
@@ -162,7 +164,11 @@ class Placement(Case):
         self.addCleanup(on, "hp1", "pvecm cfg put datacenter.cfg")
         page.misses("Placement options")
         self.assertIn("crs: ha=static\n", on("hp1", "pvecm cfg get datacenter.cfg"))
-        page.click("Plan again")
+        # The proposal follows the options and the guests by itself.
+        page.sees("1 migration would reduce the imbalance")
+        on("hp3", "qm stop 302")
+        page.sees("No migration would even out the load")
+        on("hp3", "qm start 302")
         page.sees("1 migration would reduce the imbalance")
         page.picture("rebalancing")
         page.click("Apply")

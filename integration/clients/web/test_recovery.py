@@ -30,6 +30,10 @@ class Recovery(Case):
 
         playground("kill", "hp3")
         page.sees("Quorate 2 of 3 votes")
+        page.go("/cluster/guests")
+        page.menu("Actions for 310", "Recover")
+        page.click("Cancel")
+        page.go("/guest/310/summary")
         page.click("Recover")
         page.choose("Target node", "hp2")
         self.assertFalse(page.has("Recover and start"))

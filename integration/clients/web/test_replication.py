@@ -54,6 +54,9 @@ class Replication(Case):
         page.click("Save")
         page.sees("database", within="main table")
         self.assertEqual(audit(page, "replication-jobs", "main"), [])
+        page.menu("Actions*", "Disable")
+        page.sees("does not protect the guest's current data", within=DIALOG)
+        page.click("Cancel")
         page.menu("Actions*", "Log")
         page.sees("current", within=DIALOG)
         page.click("Close")
@@ -86,12 +89,12 @@ class Replication(Case):
         page.sees("To hp2", within="main")
         self.assertEqual(json.loads(on("hp1", "pvesr read 402-0"))["async-efi-tpm"], 1)
 
-    def test_a_new_vm_is_replicated_from_its_first_start(self):
+    def fill_new_vm(self, vmid):
         page = self.page
         self.as_root()
         page.menu("Create", "Create VM")
         page.fill("Name", "app")
-        page.fill("VMID", "401")
+        page.fill("VMID", str(vmid))
         page.click("Cloud image")
         page.choose("Node", "hp1")
         page.choose("Image", "base.raw")
@@ -99,6 +102,19 @@ class Replication(Case):
         page.fill("Memory", "32")
         page.fill("Disk size", "1")
         page.click("Protect with HA", "checkbox")
+
+    def test_a_new_vm_gets_no_replica_that_the_form_did_not_show(self):
+        page = self.page
+        self.fill_new_vm(403)
+        page.choose(REPLICA, "No other node")
+        page.click("Create", within=DIALOG)
+        self.addCleanup(self.destroy, 403)
+        page.sees("403 (app)", "Running", "HA: not protected", within=".page-head")
+        self.assertNotIn("403-0", on("hp1", "pvesr list"))
+
+    def test_a_new_vm_is_replicated_from_its_first_start(self):
+        page = self.page
+        self.fill_new_vm(401)
         page.choose(REPLICA, "hp3")
         page.picture("dialog-create-replicated")
         page.click("Create", within=DIALOG)

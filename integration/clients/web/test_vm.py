@@ -64,6 +64,7 @@ class Vm(Case):
         config = on("hp2", "qm config 200")
         for expected in ("scsi0: san:200/", "bridge=vmbr0", "ip=192.0.2.5/24", f"memory: {GUEST.memory}\n"):
             self.assertIn(expected, config)
+        self.assertNotIn("discard", config)
 
     def use(self, page):
         # Chromium's advice about the test's own reading of pixels.
@@ -98,7 +99,7 @@ class Vm(Case):
     def protect(self, page):
         page.menu("More", "High availability")
         page.click("Add to HA")
-        page.sees("HA: started", within=HEAD)
+        page.sees("HA: protected", within=HEAD)
         # HA recovers only what the node's lease covers, so the UI must not say this earlier.
         self.assertRegex(on("hp1", "pvecm cfg get nodes/hp3/lrm_status"), r'"guarded":\s*\[[^]]*200')
         shows(page, "blue")
@@ -110,7 +111,8 @@ class Vm(Case):
         page.sees("Node hp3 is not responding", "reconnects when HA has restarted the guest")
         page.picture("vm-node-lost")
         page.misses("on hp3", within=HEAD)
-        page.sees("Running", "HA: started", within=HEAD)
+        # The two remaining nodes would lose quorum with the next failure.
+        page.sees("Running", "HA: not protected", within=HEAD)
         # Without a reload or a click, the console shows the screen of a new boot.
         connected(page)
         shows(page, "black")

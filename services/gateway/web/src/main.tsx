@@ -16,6 +16,7 @@ import { route } from "./state/router.js";
 import { beginSession, lastUser, session, whileLoggedIn } from "./state/session.js";
 import { watchTasks } from "./tasks/store.js";
 import { Dialogs } from "./ui/dialog.js";
+import { keepFocus } from "./ui/focus.js";
 import { Loading, lazy } from "./ui/states.js";
 import { Toasts } from "./ui/toast.js";
 
@@ -43,6 +44,7 @@ function App() {
   );
 }
 
+keepFocus();
 whileLoggedIn(watchCluster);
 whileLoggedIn(watchTasks);
 void beginSession();

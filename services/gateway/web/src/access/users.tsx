@@ -2,6 +2,7 @@
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 
+import type { AclEntry } from "../../gen/quorate/access/v1/permission_pb.js";
 import type { User } from "../../gen/quorate/access/v1/user_pb.js";
 import { AccessService } from "../../gen/quorate/gateway/v1/access_pb.js";
 import { client } from "../api/client.js";
@@ -24,31 +25,41 @@ import {
   type Tone,
   toast,
 } from "../ui/index.js";
-import { dateOf, hasExpired, mayManage, PROVIDERS, ROOT, useAccess, userApi } from "./data.js";
+import { dateOf, hasExpired, mayManage, PROVIDERS, permissionApi, ROOT, useAccess, userApi } from "./data.js";
 import { EffectivePermissions } from "./effective.js";
 import { Factors } from "./factors.js";
 import { AddButton, deleteItem, editItem } from "./parts.js";
 import { PasswordDialog, UserDialog } from "./user-dialog.js";
 
-function loginState({ enabled, expires, restriction, hasPassword, hasSecondFactor, realmType }: User): [Tone, string] {
+/** Whether an ACL entry gives the user, or one of its groups, a role with privileges. */
+const hasRole = ({ id, groups }: User, acl: AclEntry[]) =>
+  id === ROOT ||
+  acl.some(
+    ({ type, subject, role }) => role !== "NoAccess" && (type === "group" ? groups.includes(subject) : subject === id),
+  );
+
+/** `acl` is undefined unless all entries are known. */
+function loginState(user: User, acl: AclEntry[] | undefined): [Tone, string] {
+  const { enabled, expires, restriction, hasPassword, hasSecondFactor, realmType } = user;
   if (!enabled) return ["off", "Disabled"];
   if (hasExpired(expires)) return ["off", "Expired"];
   if (restriction) return ["bad", `Denied: ${sentence(restriction)}`];
   const method = hasPassword ? "Password" : PROVIDERS[realmType];
   if (!method) return ["off", realmType ? "No password" : "Unknown realm"];
+  if (acl && !hasRole(user, acl)) return ["warn", "No role, so it cannot log in here"];
   return ["good", hasSecondFactor ? `${method} and second factor` : method];
 }
 
 const fullName = ({ firstName, lastName }: User) => `${firstName} ${lastName}`.trim();
 
-const COLUMNS: Column<User>[] = [
+const columns = (acl: AclEntry[] | undefined): Column<User>[] => [
   { title: "User", sort: ({ id }) => id, cell: ({ id }) => <strong>{id}</strong> },
   { title: "Name", optional: true, sort: fullName, cell: fullName },
   {
     title: "Login",
-    sort: (user) => loginState(user)[1],
+    sort: (user) => loginState(user, acl)[1],
     cell(user) {
-      const [tone, text] = loginState(user);
+      const [tone, text] = loginState(user, acl);
       return <Status tone={tone}>{text}</Status>;
     },
   },
@@ -122,7 +133,17 @@ function menu(user: User): MenuItem[] {
 
 /** The view. */
 export function Users() {
-  const query = useAccess((options) => userApi.listUsers({}, options));
+  const seesAcl = can("/access", "Sys.Audit");
+  const query = useAccess(
+    async (options) => {
+      const [{ users }, acl] = await Promise.all([
+        userApi.listUsers({}, options),
+        seesAcl ? permissionApi.listAcl({}, options) : undefined,
+      ]);
+      return { users, acl: acl?.entries };
+    },
+    [seesAcl],
+  );
   const [filter, setFilter] = useState("");
   const matches = (user: User) =>
     `${user.id} ${fullName(user)} ${user.email} ${user.groups} ${user.comment}`
@@ -144,12 +165,12 @@ export function Users() {
   return (
     <Card title="Users" flush actions={actions}>
       <Loaded query={query}>
-        {({ users }) => (
+        {({ users, acl }) => (
           <Table
             label="Users"
             rows={users.filter(matches)}
             rowKey={({ id }) => id}
-            columns={COLUMNS}
+            columns={columns(acl)}
             sort="User"
             menu={menu}
             empty="No users match"

@@ -3,7 +3,7 @@ import { test } from "node:test";
 import { BinaryWriter, WireType } from "@bufbuild/protobuf/wire";
 import { Code, ConnectError } from "@connectrpc/connect";
 
-import { errorText, failure, isSilent, sentence } from "./errors.js";
+import { errorText, failure, isSilent, ReasonError, sentence } from "./errors.js";
 
 function info(reason: string, metadata: Record<string, string> = {}): Uint8Array {
   const writer = new BinaryWriter().tag(1, WireType.LengthDelimited).string(reason);
@@ -43,6 +43,11 @@ test("every remedy is kept", () => {
     assert.equal(sentence(message), `${message}.`);
   }
   assert.equal(sentence("guest 1 is running; add --online"), "Guest 1 is running; add --online.");
+});
+
+test("a rejection for lack of quorum keeps the nodes that it names", () => {
+  const message = "the latest changes may exist only on hp2; start it, or run 'pvecm expected 1'";
+  assert.equal(errorText(new ReasonError(message, "NOT_QUORATE")), sentence(message));
 });
 
 test("only a missing answer counts as silence", () => {

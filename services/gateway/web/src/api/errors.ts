@@ -91,7 +91,6 @@ const CHANGED = "Somebody else changed this in the meantime. Review the current 
 const TEXTS: ErrorTexts = {
   UNKNOWN_METHOD: OUTDATED,
   UNIMPLEMENTED: OUTDATED,
-  NOT_QUORATE: "The cluster has no quorum, so nothing can be changed. Bring enough nodes back, then retry.",
   OUTCOME_UNKNOWN: "The cluster did not confirm the change. Check whether it took effect before you retry.",
   UNAUTHENTICATED: "Your session had ended. Retry after you have logged in.",
   VERSION_MISMATCH: CHANGED,

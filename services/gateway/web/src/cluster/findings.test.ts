@@ -44,3 +44,11 @@ test("similar findings form a group, but lost nodes stay apart", () => {
     [1, 1, 2],
   );
 });
+
+test("a finding shows the server's whole remedy, and shows it once", () => {
+  const wayOut = "mount it, or run 'pvesm set nas --disable 1'";
+  for (const reason of ["storage nas is offline", `storage nas is offline; ${wayOut}`]) {
+    const [shown] = foldFindings([{ ...finding("STORAGE_OFFLINE", "n1", reason), wayOut }], [], true);
+    assert.equal(`${shown.reason} ${shown.wayOut}`, `Storage nas is offline. M${wayOut.slice(1)}.`);
+  }
+});

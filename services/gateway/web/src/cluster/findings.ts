@@ -15,18 +15,17 @@ export interface LostNode {
   reason: string;
 }
 
-/** Remedies that are possible without a shell. */
-const REMEDIES: Record<string, string> = {
-  NODE_UNREACHABLE: "Check that the node is running and that TCP 8006 is open between the nodes.",
-  NOT_QUORATE: "Bring the missing nodes back.",
-  STORAGE_OFFLINE: "Bring the storage back, or disable it in its settings.",
-};
-
 /** A leading name, such as `hp1`, `jobs.cfg` or that of a daemon, keeps its case. */
 const NAME = /^(\S*[^a-z\s]|(membership|quorum|config|filter|guest|migration|ha|cluster|gateway)d )/;
 
 const sentence = (text: string) =>
   (NAME.test(text) ? text : text.charAt(0).toUpperCase() + text.slice(1)).replace(/\.?$/, ".");
+
+/** The cause and the remedy as sentences. A cause that quotes an error can end with the remedy, which is shown once. */
+function worded({ reason, wayOut }: Reported): Pick<Finding, "reason" | "wayOut"> {
+  const cause = reason.endsWith(`; ${wayOut}`) ? reason.slice(0, -wayOut.length - 2) : reason;
+  return { reason: sentence(cause), wayOut: wayOut && sentence(wayOut) };
+}
 
 /**
  * Gives each lost node one finding, and drops its symptoms on other nodes. The ring reports a loss at once, while the
@@ -39,7 +38,10 @@ export function foldFindings(findings: Reported[], lost: LostNode[], quorate: bo
     (id === "NODE_UNREACHABLE" && names.has(node)) ||
     (id === "NOT_QUORATE" && lost.length > 0 && (names.has(node) || !quorate)) ||
     (id === "LINK_DOWN" && (names.has(node) || ids.has(/to node (\d+)/.exec(reason)?.[1] ?? "")));
-  const wayOut = "Check its power and network. It rejoins by itself when it is back.";
+  const ifGone = quorate
+    ? "If it will not return, recover its guests, and then remove it on its page."
+    : "If it will not return, follow the steps under Quorum in the overview.";
+  const wayOut = `Check its power and network. It rejoins by itself when it is back. ${ifGone}`;
   return [
     ...lost.map(({ name, reason }) => {
       const reported = findings.find(({ id, node }) => id === "NODE_UNREACHABLE" && node === name);
@@ -48,12 +50,7 @@ export function foldFindings(findings: Reported[], lost: LostNode[], quorate: bo
     }),
     ...findings
       .filter((finding) => !isSymptom(finding))
-      .map((reported) => ({
-        ...reported,
-        reason: sentence(reported.reason),
-        wayOut: REMEDIES[reported.id] ?? (reported.wayOut && sentence(reported.wayOut)),
-        reported,
-      })),
+      .map((reported) => ({ ...reported, ...worded(reported), reported })),
   ];
 }
 

@@ -2,10 +2,12 @@
 import "./cluster.css";
 
 import { GuestResource_State as GuestState } from "../../gen/quorate/usage/v1/usage_pb.js";
-import { CapacityWarning, useCapacity } from "../placement/capacity.js";
+import { needsAttention, tally } from "../ha/protection.js";
+import { protectionOf } from "../ha/verdicts.js";
+import { CapacityWarning } from "../placement/capacity.js";
 import { can } from "../state/permissions.js";
 import { votes } from "../state/quorum.js";
-import { guests, isContainer, isManaged, isRunning, nodes, storages } from "../state/resources.js";
+import { guests, isContainer, isRunning, nodes, storages } from "../state/resources.js";
 import { href } from "../state/router.js";
 import { session } from "../state/session.js";
 import { distinctStorages } from "../storage/space.js";
@@ -51,15 +53,7 @@ function GuestCounts() {
   const running = real.filter(isRunning).length;
   const unknown = real.filter(({ state }) => state === GuestState.UNSPECIFIED).length;
   const containers = real.filter(isContainer).length;
-  const managed = real.filter(isManaged);
-  const ignored = real.filter(({ haState }) => haState === "ignored").length;
-  const isShort = useCapacity(10_000).data?.sufficient === false;
-  const troubled = managed.filter(({ haState }) => ["error", "fence", "recovery"].includes(haState)).length;
-  const remarks = [
-    troubled > 0 && `${troubled} failed or recovering`,
-    isShort && "not all can be recovered",
-    ignored > 0 && `${ignored} more ignored`,
-  ];
+  const verdicts = real.filter(({ haState }) => haState).map(protectionOf);
   const all = href.cluster("guests");
   return (
     <div class="stats">
@@ -73,9 +67,9 @@ function GuestCounts() {
       {unknown > 0 && <Stat label="Unknown" value={unknown} hint="their node does not report" tone="warn" href={all} />}
       <Stat
         label="Under HA"
-        value={managed.length}
-        hint={remarks.filter(Boolean).join(", ") || "managed by HA"}
-        tone={troubled ? "bad" : isShort ? "warn" : undefined}
+        value={verdicts.length}
+        hint={verdicts.some(Boolean) ? tally(verdicts) : "managed by HA"}
+        tone={verdicts.some(needsAttention) ? "warn" : undefined}
         href={can("/", "Sys.Audit") ? href.cluster("ha") : all}
       />
       <Stat label="Templates" value={guests.value.length - real.length} hint="ready to clone" href={all} />

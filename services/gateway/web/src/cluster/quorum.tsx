@@ -57,6 +57,13 @@ export function QuorumCard({ status }: { status: QuorumStatus }) {
       <Ballot status={status} />
       <p>{arithmetic(status)}</p>
       <p class="muted">{outlook(status)}</p>
+      {!status.quorate && (
+        <p>
+          Start the missing nodes, or repair the network. Only if they are powered off and will stay off, run{" "}
+          <code>pvecm expected {status.totalVotes}</code> as root on this node. The cluster then accepts changes, and HA
+          recovers its guests.
+        </p>
+      )}
       {device?.error && <Status tone="warn">QDevice: {device.error}</Status>}
       {override && (
         <Status tone="warn">

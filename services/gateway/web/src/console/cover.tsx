@@ -5,9 +5,11 @@ import { GuestService } from "../../gen/quorate/guest/v1/guest_pb.js";
 import { GuestResource_State } from "../../gen/quorate/usage/v1/usage_pb.js";
 import { guestClient } from "../api/client.js";
 import { type ErrorTexts, errorText } from "../api/errors.js";
+import { failsOver } from "../ha/protection.js";
+import { protectionOf } from "../ha/verdicts.js";
 import { canGuest } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
-import { guestKind, type GuestProps, isContainer, isManaged } from "../state/resources.js";
+import { guestKind, type GuestProps, isContainer } from "../state/resources.js";
 import { runTask } from "../tasks/start.js";
 import { Button } from "../ui/index.js";
 import type { LinkState } from "./link.js";
@@ -77,7 +79,7 @@ function Content({ guest, state, isNodeLost, reconnect }: CoverProps) {
   if (isNodeLost || guest.state === GuestResource_State.UNSPECIFIED) {
     return (
       <Message busy title={`Node ${guest.node} is not responding`}>
-        {isManaged(guest)
+        {failsOver(protectionOf(guest))
           ? "The console reconnects when HA has restarted the guest."
           : "The console reconnects when the node is back."}
       </Message>

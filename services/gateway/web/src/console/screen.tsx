@@ -66,8 +66,8 @@ export function Screen({ guest, choice, choices }: GuestProps & { choice: Choice
   const state = link?.state.value ?? { kind: "connecting" };
   const isConnected = state.kind === "connected";
   useEffect(() => {
-    // A display that disconnects takes the focus with it.
-    const isFocusLost = document.activeElement === document.body;
+    // A display that disconnects passes the focus to a part of the page around the console.
+    const isFocusLost = document.activeElement?.contains(frame.current);
     if (isConnected && (wantsFocus.current || isFocusLost) && !isUserBusy()) viewer?.focus();
     if (isConnected) wantsFocus.current = false;
   }, [isConnected]);

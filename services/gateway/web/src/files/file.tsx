@@ -15,6 +15,7 @@ import {
   Loaded,
   millis,
   Notice,
+  type Query,
   Segmented,
   toast,
   useForm,
@@ -37,9 +38,9 @@ function write(path: string, text: string, expectedVersion: bigint) {
   );
 }
 
-function Editor({ path, draft, reload }: { path: string; draft: Draft; reload: () => Promise<void> }) {
+function Editor({ path, draft, query }: { path: string; draft: Draft; query: Query<StoredFile | null> }) {
   const area = useRef<HTMLTextAreaElement>(null);
-  // The version that somebody else saved first; `null` if they deleted the file.
+  // The version for which a save was rejected; `null` if the file was deleted. Only this one can be overwritten.
   const [theirs, setTheirs] = useState<StoredFile | null>();
   useEffect(() => area.current?.focus(), []);
   const form = useForm({
@@ -52,10 +53,19 @@ function Editor({ path, draft, reload }: { path: string; draft: Draft; reload: (
         return setTheirs(await readFile(path));
       }
       toast(`${path} was saved.`);
-      await reload();
+      await query.reload();
       setDraft(path, undefined);
     },
   });
+  const stored = query.data;
+  const isOvertaken =
+    !form.busy && (stored === null ? draft.version > 0n : (stored?.entry.version ?? 0n) > draft.version);
+  // An editor without changes has nothing to lose, so it follows the file.
+  const fresh = isOvertaken && draft.text === draft.base && theirs === undefined ? stored : undefined;
+  useEffect(() => {
+    if (fresh?.text !== undefined) setDraft(path, { version: fresh.entry.version, base: fresh.text, text: fresh.text });
+  }, [fresh]);
+  const other = isOvertaken && fresh?.text === undefined ? stored : theirs;
   return (
     <Form
       form={form}
@@ -63,12 +73,12 @@ function Editor({ path, draft, reload }: { path: string; draft: Draft; reload: (
       disabled={readOnly.value}
       actions={<Button onClick={() => setDraft(path, undefined)}>Discard</Button>}
     >
-      {theirs !== undefined && (
+      {other !== undefined && (
         <div role="alert" class="stack">
-          <Notice tone="warn" title={`The file was ${theirs ? "modified" : "deleted"} while you were editing it.`}>
+          <Notice tone="warn" title={`The file was ${other ? "modified" : "deleted"} while you were editing it.`}>
             Your text is not saved. Merge these changes into it, then overwrite the other version.
           </Notice>
-          <Changes before={draft.base} after={theirs?.text ?? ""} />
+          <Changes before={draft.base} after={other?.text ?? ""} />
         </div>
       )}
       <textarea
@@ -158,7 +168,7 @@ export function FileView({ path }: { path: string }) {
       {view === "history" ? (
         <History path={path} restore={isWritable && file !== undefined ? restore : undefined} />
       ) : draft ? (
-        <Editor path={path} draft={draft} reload={query.reload} />
+        <Editor path={path} draft={draft} query={query} />
       ) : (
         <Loaded query={query}>{(found) => <Text path={path} file={found} />}</Loaded>
       )}

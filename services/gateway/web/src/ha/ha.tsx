@@ -8,9 +8,8 @@ import {
 } from "../../gen/quorate/ha/v1/ha_pb.js";
 import { client } from "../api/client.js";
 import { sentence } from "../api/errors.js";
-import { CapacityWarning, useCapacity } from "../placement/capacity.js";
+import { CapacityWarning } from "../placement/capacity.js";
 import { can } from "../state/permissions.js";
-import { onlineNodes } from "../state/resources.js";
 import {
   Badge,
   Card,
@@ -29,9 +28,10 @@ import {
 } from "../ui/index.js";
 import { Groups } from "./groups.js";
 import "./ha.css";
+import { needsAttention, tally } from "./protection.js";
 import { Resources } from "./resources.js";
 import { Rules } from "./rules.js";
-import { describeService, describeState, exposure } from "./settings.js";
+import { describeState } from "./settings.js";
 
 function Agents({ status: { nodes, services, master } }: { status: GetStatusResponse }) {
   const columns: Column<Node>[] = [
@@ -67,12 +67,8 @@ function Agents({ status: { nodes, services, master } }: { status: GetStatusResp
 }
 
 function Summary({ status: { master, masterActive, services, takeover } }: { status: GetStatusResponse }) {
-  const troubled = services.filter(
-    (service) =>
-      service.reason || exposure(service) || ["warn", "bad"].includes(describeService(service, onlineNodes.value)[0]),
-  ).length;
-  const capacity = useCapacity(10_000).data;
-  const stranded = capacity?.nodes.reduce((sum, { unplacedGuests }) => sum + unplacedGuests, 0) ?? 0;
+  const verdicts = services.map(({ protection }) => protection);
+  const troubled = verdicts.filter(needsAttention);
   return (
     <div class="stats">
       <Stat
@@ -81,18 +77,13 @@ function Summary({ status: { master, masterActive, services, takeover } }: { sta
         hint={masterActive ? "Active" : services.length ? "Not active" : "Starts with the first resource"}
         tone={!masterActive && services.length ? "warn" : undefined}
       />
-      <Stat
-        label="Resources"
-        value={String(services.length)}
-        hint={`${services.filter(({ state }) => state === "started").length} started`}
-      />
+      <Stat label="Resources" value={String(services.length)} hint={tally(verdicts)} />
       <Stat
         label="Need attention"
-        value={String(troubled)}
-        tone={troubled ? "warn" : undefined}
-        hint="Unprotected, waiting or failed"
+        value={String(troubled.length)}
+        tone={troubled.length ? "warn" : undefined}
+        hint={tally(troubled)}
       />
-      {stranded > 0 && <Stat label="Not recoverable" value={String(stranded)} tone="warn" hint="If their node fails" />}
       {takeover && (
         <Stat label="Failover" value={duration(span(takeover))} hint="From a node failure to the recovery" />
       )}

@@ -14,7 +14,7 @@ import { ReplicaField } from "../replication/replica-field.js";
 import { JobState } from "../replication/state.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { can, canGuest } from "../state/permissions.js";
-import { findGuest, guestLabel, guests, isRunning, onlineNodes } from "../state/resources.js";
+import { findGuest, guestLabel, guests, isManaged, isRunning, onlineNodes } from "../state/resources.js";
 import { useSeenGuest } from "../state/seen-guest.js";
 import {
   Advanced,
@@ -34,7 +34,8 @@ import {
   useForm,
   useQuery,
 } from "../ui/index.js";
-import { changes, describeService, exposure, setting, sidOf, vmidOf } from "./settings.js";
+import { changes, describeService, setting, sidOf, vmidOf } from "./settings.js";
+import { ProtectionState } from "./trouble.js";
 
 const WANTED = [
   { value: "started", label: "Started: keep it running" },
@@ -44,17 +45,15 @@ const WANTED = [
 ];
 const DEFAULTS = { state: "started", group: "", max_restart: "1", max_relocate: "1", failback: "1", comment: "" };
 
-/** The state of a resource, and why it is not where it should be. */
+/** The manager's state of a resource. Its cause is left out if the verdict has it too. */
 export function ServiceState({ service }: { service: Service }) {
-  const { state, target } = service;
-  const reason = service.reason || exposure(service);
+  const { target, reason, protection } = service;
   const [tone, text] = describeService(service, onlineNodes.value);
   return (
     <>
-      <Status tone={reason && tone === "good" ? "warn" : tone}>{target ? `${text} to ${target}` : text}</Status>
-      {reason && <div class="muted ha-note">{sentence(reason)}</div>}
-      {state === "error" && (
-        <div class="muted ha-note">Fix the cause, set the requested state to Disabled, and then to Started.</div>
+      <Status tone={tone}>{target ? `${text} to ${target}` : text}</Status>
+      {reason && !protection?.reason.includes(reason.split("; ")[0] ?? "") && (
+        <div class="muted ha-note">{sentence(reason)}</div>
       )}
     </>
   );
@@ -64,7 +63,8 @@ export function ServiceState({ service }: { service: Service }) {
 export function removeResource(sid: string, removed: () => void): void {
   const guest = findGuest(vmidOf(sid));
   const run = async () => {
-    await guestClient(HaService, guest).removeResource({ sid });
+    const { notes } = await guestClient(HaService, guest).removeResource({ sid });
+    for (const note of notes) toast(sentence(note), "off");
     removed();
   };
   confirm({
@@ -76,7 +76,10 @@ export function removeResource(sid: string, removed: () => void): void {
   });
 }
 
-/** What would keep HA from recovering a guest on another node, or on that of the `replica` that it is to get. */
+/**
+ * What would keep HA from recovering a guest on another node, or on that of the `replica` that it is to get. HA's verdict
+ * covers only a guest that it runs, as it is now.
+ */
 function Readiness({ guest, replica }: { guest: GuestResource; replica: string }) {
   const { data, error } = useQuery(
     (signal) => client(PlacementService).explainGuest({ vmid: guest.vmid, scenario: Scenario.FAILURE }, { signal }),
@@ -152,6 +155,8 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
         sid: resource?.sid ?? (guest ? sidOf(guest) : vmid),
         settings,
         add: !resource,
+        // The job, if the user chose one, exists by now. Without this value, HA would choose a node itself.
+        replica: resource ? "" : "none",
       });
       if (!resource) toast(`HA now manages ${guest ? titleOf(guest) : vmid}.`);
       for (const warning of warnings) toast(sentence(warning), "warn");
@@ -173,7 +178,7 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
     <FormDialog title={title} form={form} close={close} action={resource ? "Save" : "Add to HA"}>
       {resource ? (
         <div class="toolbar">
-          <div>{service && <ServiceState service={service} />}</div>
+          <div>{service && <ProtectionState protection={service.protection} />}</div>
           <span class="spacer" />
           <Button small onClick={() => removeResource(resource.sid, close)}>
             Remove from HA
@@ -200,7 +205,9 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
           Replica on {job.target}: <JobState job={job} />
         </div>
       ))}
-      {guest && <Readiness key={guest.vmid} guest={guest} replica={replica} />}
+      {guest && (replica || !isRunning(guest) || !isManaged(guest)) && (
+        <Readiness key={guest.vmid} guest={guest} replica={replica} />
+      )}
       <SelectField form={form} name="state" label="Requested state" options={WANTED} hint={effect || undefined} />
       {groupNames.length > 1 && (
         <SelectField

@@ -3,7 +3,7 @@ import { useState } from "preact/hooks";
 
 import { type Group, HaService, type Resource, type Service } from "../../gen/quorate/ha/v1/ha_pb.js";
 import { guestClient } from "../api/client.js";
-import { open } from "../guests/actions/menu.js";
+import { open, recoverItem } from "../guests/actions/menu.js";
 import { immobile, titleOf } from "../guests/actions/rules.js";
 import { can, canGuest } from "../state/permissions.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
@@ -28,6 +28,7 @@ import {
 } from "../ui/index.js";
 import { ResourceDialog, ServiceState, removeResource } from "./resource.js";
 import { describeState, setting, vmidOf } from "./settings.js";
+import { ProtectionState } from "./trouble.js";
 
 /** Past this many resources, rows are one line high and only the visible ones are rendered. */
 const WRAPPED_MAX = 200;
@@ -75,6 +76,7 @@ export function Resources({
   const menu = (service: Service): MenuItem[] => {
     const guest = findGuest(vmidOf(service.sid));
     return [
+      guest && recoverItem(guest),
       { label: "Edit", icon: "edit", disabled: readOnly.value || !bySid.has(service.sid), run: () => edit(service) },
       guest &&
         canGuest(guest, "VM.Migrate") && {
@@ -102,6 +104,11 @@ export function Resources({
   const columns: Column<Service>[] = [
     { title: "Guest", cell: ({ sid }) => <GuestLink vmid={vmidOf(sid)} />, sort: ({ sid }) => vmidOf(sid) },
     { title: "State", cell: (service) => <ServiceState service={service} />, sort: ({ state }) => state },
+    {
+      title: "Protection",
+      cell: ({ protection }) => <ProtectionState protection={protection} />,
+      sort: ({ protection }) => protection?.state ?? 0,
+    },
     {
       title: "Requested",
       cell: ({ wanted }) => describeState(wanted)[1],
@@ -138,7 +145,8 @@ export function Resources({
     <Empty title="No resource matches" />
   ) : (
     <Empty title="HA manages no guest" icon="heart" action={!hasSharedDisks() && <AddStorageButton />}>
-      HA restarts a VM or container on another node when its node fails. It needs the guest's disks on shared storage.
+      HA restarts a VM or container on another node when its node fails. It needs the guest's disks on shared storage,
+      or a replica of them.
     </Empty>
   );
   return (

@@ -41,7 +41,7 @@ const STATES: Record<string, [Tone, string]> = {
   relocate: ["busy", "Relocating"],
   freeze: ["warn", "Waiting for its node"],
   fence: ["warn", "Fencing its node"],
-  recovery: ["warn", "Recovering"],
+  recovery: ["warn", "Looking for a node"],
   error: ["bad", "Error"],
   active: ["good", "Active"],
   idle: ["off", "Idle"],
@@ -51,16 +51,6 @@ const STATES: Record<string, [Tone, string]> = {
   "old timestamp - dead?": ["bad", "Not responding"],
   fenced: ["bad", "Fenced"],
 };
-
-/** Why HA would not recover a resource that it runs; "" if the manager knows of no obstacle. */
-export function exposure({
-  fencing,
-  fencingCause,
-  unprotectedReason,
-}: Pick<Service, "fencing" | "fencingCause" | "unprotectedReason">): string {
-  if (unprotectedReason) return `No failover: ${unprotectedReason}`;
-  return fencing === "exempt" ? `No automatic failover: ${fencingCause}` : "";
-}
 
 /** The tone and the text of a resource's or an agent's state. */
 export const describeState = (state: string): [Tone, string] => STATES[state] ?? ["warn", state];

@@ -5,6 +5,8 @@ import { ClusterService } from "../../gen/quorate/gateway/v1/gateway_pb.js";
 import { type NodeUsage, NodeResource_State as State, UsageService } from "../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../api/client.js";
 import { NodeCharts } from "../charts/history.js";
+import { tally } from "../ha/protection.js";
+import { protectionOf } from "../ha/verdicts.js";
 import { can } from "../state/permissions.js";
 import { configured, votes } from "../state/quorum.js";
 import { guests, isManaged, type NodeProps, storages } from "../state/resources.js";
@@ -96,7 +98,7 @@ function System({ node }: NodeProps) {
 function Offline({ name }: { name: string }) {
   const since = millis(votes.value?.nodes.find((one) => one.name === name)?.since);
   const own = guests.value.filter((guest) => guest.node === name && !guest.template);
-  const managed = own.filter(isManaged).length;
+  const managed = own.filter(isManaged);
   return (
     <Card>
       <Empty
@@ -105,9 +107,9 @@ function Offline({ name }: { name: string }) {
         action={own.length > 0 && <Button href={href.node(name, "guests")}>Show its guests</Button>}
       >
         Check its power and network. It rejoins by itself when it is back.
-        {managed > 0 && ` HA recovers ${count(managed, "guest")} on other nodes if the cluster has quorum.`}
-        {own.length > managed &&
-          ` ${count(own.length - managed, "guest without HA waits", "guests without HA wait")} for it.`}
+        {managed.length > 0 && ` Its HA guests: ${tally(managed.map(protectionOf))}.`}
+        {own.length > managed.length &&
+          ` ${count(own.length - managed.length, "guest without HA waits", "guests without HA wait")} for it.`}
       </Empty>
     </Card>
   );

@@ -14,7 +14,7 @@ import {
   TextArea,
   TextField,
 } from "../ui/index.js";
-import type { Secret, Values } from "./settings.js";
+import { hasContradiction, type Secret, type Values } from "./settings.js";
 
 interface Props {
   form: FormState<Values>;
@@ -157,6 +157,9 @@ function Webhook(props: Props) {
   );
 }
 
+const SEVERITIES = ["info", "notice", "warning", "error", "unknown"];
+const CONTRADICTION = "No notification has all the stored severities at once. Select the ones that should match.";
+
 const Matcher = ({ form, entry, targets }: Props) => (
   <>
     <ChecksField
@@ -170,15 +173,14 @@ const Matcher = ({ form, entry, targets }: Props) => (
         The severities, and each line of the other fields, are one condition. Without conditions, every notification
         matches.
       </p>
+      <ChecksField
+        form={form}
+        name="match-severity"
+        label="Severities"
+        options={SEVERITIES}
+        hint={entry && hasContradiction(entry.settings) ? CONTRADICTION : undefined}
+      />
       <FieldRow>
-        <TextArea
-          form={form}
-          name="match-severity"
-          label="Severities"
-          rows={2}
-          mono
-          hint="Any of info,notice,warning,error"
-        />
         <TextArea
           form={form}
           name="match-field"

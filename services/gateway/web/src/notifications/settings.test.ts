@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { areHeaders, changedSettings, defaultsOf, type Values, valuesOf } from "./settings.js";
+import { areHeaders, changedSettings, defaultsOf, hasContradiction, type Values, valuesOf } from "./settings.js";
 
 function sent(lists: Record<string, string[]>, edits: Partial<Values>) {
   const stored = Object.fromEntries(Object.entries(lists).map(([key, values]) => [key, { values }]));
@@ -21,11 +21,20 @@ test("an edit sends only what changed", () => {
   assert.deepEqual(sent(stored, { mailto: " c@x;d@x, " }), { mailto: ["c@x", "d@x"] });
 });
 
-test("severities are one condition however they are typed", () => {
+test("the selected severities are one condition", () => {
   const merged = { "match-severity": ["warning,error"] };
-  assert.deepEqual(sent({}, { "match-severity": "warning\n error" }), merged);
-  assert.deepEqual(sent({ "match-severity": ["warning", "error"] }, { "match-severity": "warning,error" }), merged);
-  assert.deepEqual(sent({ "match-severity": ["warning", "error"] }, {}), {});
+  const separate = { "match-severity": ["warning", "error"] };
+  assert.deepEqual(sent({}, { "match-severity": ["warning", "error"] }), merged);
+  assert.deepEqual(sent(separate, { "match-severity": ["warning", "error"] }), merged);
+  assert.deepEqual(sent(separate, {}), {});
+  assert.deepEqual(sent({ ...separate, mode: ["any"] }, { mode: "all" }), { ...merged, mode: ["all"] });
+});
+
+test("only the severities that a matcher lets pass are selected", () => {
+  const stored = { "match-severity": { values: ["warning", "error"] } };
+  assert.deepEqual([valuesOf("", stored)["match-severity"], hasContradiction(stored)], [[], true]);
+  assert.deepEqual(valuesOf("", { ...stored, mode: { values: ["any"] } })["match-severity"], ["warning", "error"]);
+  assert.ok(!hasContradiction({}));
 });
 
 test("a webhook with only a URL sends the notification", () => {

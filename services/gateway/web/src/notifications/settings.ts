@@ -16,7 +16,7 @@ const TEXTS = ["comment", "from-address", "author", "server", "port", "mode", "u
 /** Lists that are typed with commas. */
 const WORDS = ["mailto", "mailto-user"] as const;
 /** Lists that are typed with one item per line. */
-const LINES = ["match-severity", "match-field", "match-calendar"] as const;
+const LINES = ["match-field", "match-calendar"] as const;
 type Plain = Record<(typeof TEXTS | typeof WORDS | typeof LINES)[number], string>;
 
 /** The fields of all kinds of entries. */
@@ -25,6 +25,7 @@ export type Values = Plain &
     enabled: boolean;
     invert: boolean;
     target: string[];
+    "match-severity": string[];
     secret: Secret[];
   };
 
@@ -53,6 +54,17 @@ export function defaultsOf(kind: string): Settings {
   return { method: { values: ["post"] }, header: { values: [header] }, body: { values: [encode(body)] } };
 }
 
+/** The severities that pass a matcher's conditions on them. Each stored line is a condition of its own. */
+function severitiesOf(settings: Settings): string[] {
+  const lines = (settings["match-severity"]?.values ?? []).map((line) => split(line, /[\s,;]/));
+  const needsOne = settings.mode?.values[0] === "any";
+  return [...new Set(lines.flat())].filter((severity) => needsOne || lines.every((line) => line.includes(severity)));
+}
+
+/** Whether a matcher has conditions on the severity that can never hold together. */
+export const hasContradiction = (settings: Settings): boolean =>
+  Boolean(settings["match-severity"]?.values.length) && severitiesOf(settings).length === 0;
+
 /** The fields of an entry. */
 export function valuesOf(name: string, settings: Settings): Values {
   const all = (key: string) => settings[key]?.values ?? [];
@@ -73,6 +85,7 @@ export function valuesOf(name: string, settings: Settings): Values {
     enabled: !isOn(all("disable")[0]),
     invert: isOn(all("invert-match")[0]),
     target: all("target"),
+    "match-severity": severitiesOf(settings),
     secret: pairs("secret"),
   };
 }
@@ -86,7 +99,7 @@ function listsOf(values: Values): Record<string, string[]> {
       ...LINES.map((key) => [key, split(values[key], "\n")]),
     ]),
     // A notification has one severity, so separate conditions could never all hold.
-    "match-severity": one(split(values["match-severity"], /[\s,;]/).join(",")),
+    "match-severity": one(values["match-severity"].join(",")),
     password: one(values.password),
     token: one(values.token.trim()),
     header: split(values.header, "\n").map((line) => {
@@ -105,9 +118,8 @@ function listsOf(values: Values): Record<string, string[]> {
 export function changedSettings(stored: Settings, values: Values): Settings {
   const before = listsOf(valuesOf("", stored));
   const changed = Object.entries(listsOf(values)).filter(([key, list]) => list.join("\n") !== before[key]?.join("\n"));
-  // Stored lines are merged when the field is edited, even if it names the same severities.
-  const severities = values["match-severity"];
-  if (severities !== valuesOf("", stored)["match-severity"] && (stored["match-severity"]?.values.length ?? 0) > 1)
+  // Several stored lines would mean something else in another mode than the checkboxes show.
+  if ((stored["match-severity"]?.values.length ?? 0) > 1 && changed.some(([key]) => key === "mode"))
     changed.push(["match-severity", listsOf(values)["match-severity"] ?? []]);
   if (stored.username && !values.username.trim() && !values.password) changed.push(["password", []]);
   return Object.fromEntries(changed.map(([key, list]) => [key, { values: list }]));

@@ -9,6 +9,8 @@ import {
 } from "../../gen/quorate/ha/v1/placement_pb.js";
 import { client } from "../api/client.js";
 import { sentence } from "../api/errors.js";
+import { failsOver } from "../ha/protection.js";
+import { protectionOf } from "../ha/verdicts.js";
 import { type GuestProps, onlineNodes } from "../state/resources.js";
 import { Badge, Card, type Column, Loaded, NodeLink, Notice, Segmented, Status, Table, useQuery } from "../ui/index.js";
 
@@ -39,13 +41,13 @@ function Conclusion({ guest, scenario, chosen }: GuestProps & { scenario: Scenar
     );
   if (haState && haState !== "ignored")
     return (
-      <Notice tone="good">
-        {event}, HA recovers it on {chosen}.
+      <Notice tone={failsOver(protectionOf(guest)) ? "good" : undefined}>
+        {event}, HA's plan has a place for it on {chosen}.
       </Notice>
     );
   return (
     <Notice>
-      {event}, it waits for that node. Under HA, it would be recovered on {chosen}.
+      {event}, it waits for that node. Under HA, its place would be on {chosen}.
     </Notice>
   );
 }

@@ -1,5 +1,6 @@
 // Rebalancing: the proposal, and the progress of the migrations that were applied.
-import { useState } from "preact/hooks";
+import { computed } from "@preact/signals";
+import { useEffect, useRef, useState } from "preact/hooks";
 
 import {
   MaintenanceService,
@@ -11,7 +12,7 @@ import { client } from "../api/client.js";
 import { reasonOf } from "../api/errors.js";
 import { mayMoveGuests } from "../nodes/may.js";
 import { readOnly } from "../state/quorum.js";
-import { onlineNodes } from "../state/resources.js";
+import { guests, inMaintenance, isRunning, nodes, onlineNodes } from "../state/resources.js";
 import {
   Button,
   Card,
@@ -30,6 +31,14 @@ import { MoveProgress, useMoves } from "./progress.js";
 
 /** How long a finished rebalancing is shown after its start, in milliseconds. */
 const SHOWN = 24 * 3_600_000;
+
+/** The running guests with their nodes and sizes, and the nodes in maintenance. It does not change with their usage. */
+const layout = computed(() =>
+  [
+    ...guests.value.filter(isRunning).map(({ vmid, node, cpus, memoryBytes }) => [vmid, node, cpus, memoryBytes]),
+    ...nodes.value.filter(inMaintenance).map(({ name }) => name),
+  ].join(),
+);
 
 /** Applies the migrations that the dialog lists, whatever is proposed by then. */
 function confirmApply({ moves }: RebalanceResponse, applied: () => unknown): void {
@@ -50,7 +59,13 @@ function Proposal({ applied }: { applied: () => unknown }) {
   const query = useQuery(
     (signal) => client(MaintenanceService).rebalance({ containers }, { signal }),
     [containers, onlineNodes.value],
+    { watch: ["datacenter.cfg", "ha/resources.cfg", "ha/rules.cfg", "ha/groups.cfg"] },
   );
+  const planned = useRef(layout.value);
+  useEffect(() => {
+    if (planned.current !== layout.value) void query.reload();
+    planned.current = layout.value;
+  }, [layout.value]);
   const { data } = query;
   // The session of a read-only link may not call the method, even for a proposal.
   if (!mayMoveGuests() && query.error && reasonOf(query.error) === "PERMISSION_DENIED") return null;

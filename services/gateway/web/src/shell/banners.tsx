@@ -3,7 +3,7 @@ import { now, silentSince } from "../state/connection.js";
 import { trouble } from "../state/live.js";
 import { arithmetic, configured, outlook, votes } from "../state/quorum.js";
 import { onlineNodes } from "../state/resources.js";
-import { route } from "../state/router.js";
+import { href, route } from "../state/router.js";
 import { handoverUrl, session } from "../state/session.js";
 import { duration } from "../ui/format.js";
 import { Notice } from "../ui/parts.js";
@@ -43,8 +43,9 @@ function Banner() {
   }
   const status = votes.value;
   if (status?.ringPresent && !status.quorate) {
+    const isElsewhere = route.value.kind !== "cluster" || !["", "overview"].includes(route.value.tab);
     return (
-      <Notice tone="bad" title="No quorum.">
+      <Notice tone="bad" title="No quorum." actions={isElsewhere && <a href={href.cluster("overview")}>What to do</a>}>
         {arithmetic(status)} {outlook(status)}
       </Notice>
     );

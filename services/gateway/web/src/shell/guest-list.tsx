@@ -2,11 +2,11 @@
 import { useEffect, useMemo, useState } from "preact/hooks";
 
 import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
+import { HaBadge } from "../ha/badge.js";
 import { wide } from "../state/preferences.js";
 import { guestKind, guestStatus, guests, isRunning } from "../state/resources.js";
 import { href, navigate, route } from "../state/router.js";
 import {
-  Badge,
   Button,
   bytes,
   Card,
@@ -49,7 +49,7 @@ const COLUMNS: Column<GuestResource>[] = [
           <span class="sr-only">{guestKind(guest)}</span>
         </span>
         <a href={href.guest(guest.vmid)}>{guest.name}</a>
-        {guest.haState && <Badge tone="busy">HA</Badge>}
+        {guest.haState && <HaBadge guest={guest} brief />}
         {guest.tags.map((tag) => (
           <Tag key={tag} name={tag} />
         ))}

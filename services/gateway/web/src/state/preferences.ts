@@ -20,5 +20,7 @@ export function media(query: string): Signal<boolean> {
 
 /** Whether the window is as narrow as a phone. */
 export const narrow = media("(max-width: 760px)");
+/** Whether the window, such as a tablet's, has too little room beside the tree for the columns of a table. */
+export const compact = media("(max-width: 1000px)");
 /** Whether the window has room for all columns of a guest list. */
 export const wide = media("(min-width: 1440px)");

@@ -127,7 +127,8 @@ export const isManaged = ({ haState }: GuestResource): boolean => haState !== ""
 /** The state of a guest. */
 export function guestStatus({ state, lock, template, haState, incarnation }: GuestResource): StatusText {
   if (haState === "error") return { tone: "bad", text: "HA error" };
-  if (haState === "fence" || haState === "recovery") return { tone: "warn", text: "Recovering" };
+  // Only HA's verdict tells whether the guest is being recovered.
+  if (haState === "fence" || haState === "recovery") return { tone: "warn", text: "Node lost" };
   if (template && !lock) return { tone: "off", text: "Template" };
   if (state === GuestState.UNSPECIFIED) return { tone: "warn", text: "Unknown" };
   // A disk move and a restore take the lock of a creation.

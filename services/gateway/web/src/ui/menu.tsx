@@ -68,6 +68,8 @@ function MenuList(props: {
         ? { role: "menuitem" as const }
         : { role: "menuitemradio" as const, "aria-checked": item.checked };
     const choose = () => {
+      // Neither a keyboard nor a touch screen shows the tooltip with the reason.
+      if (typeof item.disabled === "string" && item.disabled) toast(item.disabled, "warn");
       if (item.disabled) return;
       close();
       props.choose(item);

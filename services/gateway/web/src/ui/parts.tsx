@@ -1,7 +1,7 @@
 // Small presentational components.
 import type { ComponentChildren } from "preact";
 import { Fragment } from "preact";
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useState } from "preact/hooks";
 
 import { Button } from "./button.js";
 import { percent, when } from "./format.js";
@@ -185,14 +185,8 @@ export function Filter({ what, value, onInput }: { what: string; value: string; 
 
 /** Links to sibling views. */
 export function Tabs({ label, tabs }: { label: string; tabs: { label: string; href: string; current: boolean }[] }) {
-  const bar = useRef<HTMLElement>(null);
-  const current = tabs.find((tab) => tab.current)?.href;
-  useEffect(() => {
-    const link = current && bar.current?.querySelector<HTMLElement>("[aria-current]");
-    if (link) bar.current?.scrollTo({ left: link.offsetLeft - (bar.current.clientWidth - link.offsetWidth) / 2 });
-  }, [current]);
   return (
-    <nav ref={bar} class="tabs" aria-label={label}>
+    <nav class="tabs" aria-label={label}>
       {tabs.map((tab) => (
         <a key={tab.href} href={tab.href} aria-current={tab.current ? "page" : undefined}>
           {tab.label}

@@ -1,5 +1,5 @@
 // One row of a table.
-import { narrow } from "../state/preferences.js";
+import { compact } from "../state/preferences.js";
 import { Menu, type MenuItem } from "./menu.js";
 import type { Column } from "./table.js";
 
@@ -24,6 +24,10 @@ interface Props<T, K> {
 
 const CONTROLS = "a, button, input, select, label, [popover], .dialog-layer, .control";
 
+/** The classes of a column's cells. A column without a visible title holds buttons. */
+export const cellClass = ({ align, title, hideTitle }: Pick<Column<never>, "align" | "title" | "hideTitle">) =>
+  [align, (hideTitle || !title) && "buttons"].filter(Boolean).join(" ") || undefined;
+
 /** By the event's path, as a control may have replaced the clicked element by now. */
 const isOnControl = (event: Event) =>
   event.composedPath().some((node) => node instanceof Element && node.matches(CONTROLS));
@@ -38,7 +42,7 @@ export function TableRow<T, K extends string | number>({
   menu,
   events,
 }: Props<T, K>) {
-  const shown = narrow.value ? columns.filter(({ optional }) => !optional) : columns;
+  const isCompact = compact.value;
   const pointer = {
     onClick: (event: MouseEvent) => isOnControl(event) || getSelection()?.toString() || events.open?.(row),
     onContextMenu: menu && ((event: MouseEvent) => isOnControl(event) || events.contextMenu?.(event, menu(row))),
@@ -59,8 +63,8 @@ export function TableRow<T, K extends string | number>({
           />
         </td>
       )}
-      {shown.map((column) => (
-        <td key={column.title} class={column.align}>
+      {columns.map((column) => (
+        <td key={column.title} class={cellClass(column)} data-title={isCompact ? column.title : undefined}>
           {column.cell(row)}
         </td>
       ))}

@@ -1,13 +1,13 @@
-// A sortable table with selection. Long tables render only their visible rows.
+// A sortable table with selection. Long tables render only their visible rows; others stack their cells on small screens.
 import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 
-import { narrow } from "../state/preferences.js";
+import { compact, narrow } from "../state/preferences.js";
 import { compareText } from "./format.js";
 import { Icon } from "./icon.js";
 import { type MenuItem, useContextMenu } from "./menu.js";
 import { Empty } from "./states.js";
-import { type RowEvents, TableRow } from "./table-row.js";
+import { cellClass, type RowEvents, TableRow } from "./table-row.js";
 import { useWindow } from "./virtual.js";
 
 /** A column. Its title also identifies it. */
@@ -15,10 +15,10 @@ export interface Column<T> {
   title: string;
   cell: (row: T) => ComponentChildren;
   sort?: (row: T) => string | number | bigint;
-  /** In pixels. On phones, a table that wraps gives the room to its text instead. */
+  /** In pixels. */
   width?: number;
   align?: "right";
-  /** Hidden on phones. */
+  /** Hidden on phones if the rows are one line high, as in a long table. */
   optional?: boolean;
   hideTitle?: boolean;
 }
@@ -69,18 +69,19 @@ export function Table<T, K extends string | number>(props: Props<T, K>) {
   const { rowKey, selection, onSelect, onOpen, menu } = props;
   const [order, setOrder] = useState({ title: props.sort, descending: Boolean(props.descending) });
   const all = props.columns.filter((column): column is Column<T> => Boolean(column));
-  const columns = all.filter((column) => !(column.optional && narrow.value));
+  const isVirtual = !props.wrap && (Boolean(props.fill) || props.rows.length > VIRTUAL_FROM);
+  const isStacked = compact.value && !isVirtual;
+  const columns = all.filter((column) => !(column.optional && narrow.value && isVirtual));
   const sortKey = all.find((column) => column.title === order.title)?.sort;
   const rows = useMemo(() => sorted(props.rows, sortKey, order.descending), [props.rows, sortKey, order]);
   const scroller = useRef<HTMLDivElement>(null);
   const lastToggled = useRef<K | undefined>(undefined);
   const context = useContextMenu();
   const events = useRef<RowEvents<T, K>>({});
-  const stableColumns = useMemo(() => all, [all.length, ...all]);
+  const stableColumns = useMemo(() => columns, [columns.length, ...columns]);
   useLayoutEffect(() => {
     if (scroller.current?.scrollTop) scroller.current.scrollTop = 0;
   }, [order, props.filter]);
-  const isVirtual = !props.wrap && (Boolean(props.fill) || rows.length > VIRTUAL_FROM);
   const { start, end, before, after } = useWindow(scroller, rows.length, ROW_HEIGHT, isVirtual && rows.length > 0);
   const selected = useMemo(
     () => (selection?.size ? rows.filter((row) => selection.has(rowKey(row))).length : 0),
@@ -89,7 +90,8 @@ export function Table<T, K extends string | number>(props: Props<T, K>) {
 
   if (rows.length === 0) {
     const empty = props.empty || "Nothing to show";
-    return typeof empty === "string" ? <Empty title={empty} /> : <div>{empty}</div>;
+    // The key keeps Preact from reusing the table's element, which would lose the focus without being removed.
+    return typeof empty === "string" ? <Empty title={empty} /> : <div key="empty">{empty}</div>;
   }
 
   /** Toggles a row, or with Shift all rows since the one toggled last. */
@@ -105,16 +107,17 @@ export function Table<T, K extends string | number>(props: Props<T, K>) {
     onSelect?.(next);
   };
 
-  const heading = ({ title, sort, width, align, hideTitle }: Column<T>) => {
+  const heading = (column: Column<T>) => {
+    const { title, sort, width, hideTitle } = column;
     const direction = order.title === title && sort ? (order.descending ? "descending" : "ascending") : undefined;
     const text = <span class={hideTitle || !title ? "sr-only" : undefined}>{title || "Actions"}</span>;
     return (
       <th
         key={title}
         scope="col"
-        class={align}
+        class={cellClass(column)}
         aria-sort={direction}
-        style={{ width: width && !(props.wrap && narrow.value) ? `${width}px` : undefined }}
+        style={{ width: width && !isStacked ? `${width}px` : undefined }}
       >
         {sort ? (
           <button type="button" onClick={() => setOrder({ title, descending: direction === "ascending" })}>
@@ -140,14 +143,21 @@ export function Table<T, K extends string | number>(props: Props<T, K>) {
         row={row}
         index={isVirtual ? start + offset : undefined}
         selected={onSelect && Boolean(selection?.has(key))}
-        columns={isVirtual ? stableColumns : all}
+        columns={isVirtual ? stableColumns : columns}
         menu={menu}
         events={events.current}
       />
     );
   };
 
-  const classes = ["table", isVirtual && "virtual", props.fill && "fill", props.wrap && "wrap", onOpen && "openable"];
+  const classes = [
+    "table",
+    isVirtual && "virtual",
+    isStacked && "stacked",
+    props.fill && "fill",
+    props.wrap && "wrap",
+    onOpen && "openable",
+  ];
   const minWidth = isVirtual
     ? `${columns.reduce((sum, { width }) => sum + (width ?? FLEXIBLE_WIDTH), 80)}px`
     : undefined;

@@ -1,10 +1,10 @@
 // The action bar in a guest's header.
-import { can, canGuest } from "../../state/permissions.js";
+import { canGuest } from "../../state/permissions.js";
 import { readOnly } from "../../state/quorum.js";
-import { type GuestProps, onlineNodes } from "../../state/resources.js";
+import type { GuestProps } from "../../state/resources.js";
 import { tasks } from "../../tasks/store.js";
 import { Button, Menu } from "../../ui/index.js";
-import { moreItems, open, powerActions, powerItem } from "./menu.js";
+import { mayRecover, moreItems, open, powerActions, powerItem } from "./menu.js";
 import { runPower } from "./power.js";
 import { GUEST_ERRORS, immobile, migrationOf, unchangeable } from "./rules.js";
 
@@ -15,7 +15,7 @@ export function GuestActions({ guest }: GuestProps) {
   const isMigrating = migrationOf(guest, tasks.value) !== undefined;
   return (
     <div class="row">
-      {main && !onlineNodes.value.includes(guest.node) && can("/", "Sys.Modify") && (
+      {mayRecover(guest) && (
         <Button kind="primary" disabled={readOnly.value} onClick={() => open.recover(guest)}>
           Recover
         </Button>

@@ -21,6 +21,7 @@ import { BackupFields, backupDefaults, backupStorages } from "../backups/options
 import "./actions.css";
 import { type BulkRun, type Outcome, skipReason, splitTags, startBulk } from "./bulk-run.js";
 import { BULK, type BulkKind } from "./bulk.js";
+import { EjectOffer } from "./eject.js";
 import { useBulkPreflight } from "./preflight.js";
 
 const NOTES: Partial<Record<BulkKind, string>> = {
@@ -144,7 +145,10 @@ export function BulkDialog({
     },
   });
   const checked = kind === "migrate" ? guests.filter((guest) => !skipReason(kind, guest, form.values)) : [];
-  const obstacles = useBulkPreflight(checked, form.values.target);
+  const { obstacles, repeat } = useBulkPreflight(checked, form.values.target);
+  const obstructed = checked
+    .map((guest) => ({ guest, obstacles: obstacles.get(guest.vmid) ?? [] }))
+    .filter(({ obstacles }) => obstacles.length > 0);
   const outcome = (guest: GuestResource): Outcome => {
     const reason = skipReason(kind, guest, form.values);
     if (reason) return { tone: "off", text: `Will be skipped. ${reason}` };
@@ -177,6 +181,7 @@ export function BulkDialog({
           />
         </FieldRow>
       )}
+      {checked.every(({ vmid }) => obstacles.has(vmid)) && <EjectOffer obstructed={obstructed} ejected={repeat} />}
       <Outcomes guests={guests} outcome={outcome} />
     </FormDialog>
   );

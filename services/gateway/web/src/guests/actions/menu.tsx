@@ -6,7 +6,7 @@ import { type GuestResource, GuestResource_State as State } from "../../../gen/q
 import { guestClient } from "../../api/client.js";
 import { can, canGuest } from "../../state/permissions.js";
 import { readOnly } from "../../state/quorum.js";
-import { isContainer, isRunning } from "../../state/resources.js";
+import { isContainer, isRunning, onlineNodes } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
 import { type MenuItem, confirm, openDialog } from "../../ui/index.js";
 import { POWER, type Power, runPower } from "./power.js";
@@ -34,6 +34,14 @@ export const open = {
   backup: opener(async () => (await import("../backups/backup.js")).BackupDialog),
   ha: opener(async () => (await import("../../ha/resource.js")).GuestHaDialog),
 };
+
+/** Whether the user is offered to start a guest of a lost node elsewhere. */
+export const mayRecover = (guest: GuestResource): boolean =>
+  powerActions(guest).length > 0 && !onlineNodes.value.includes(guest.node) && can("/", "Sys.Modify");
+
+/** The menu item that recovers the guest of a lost node. */
+export const recoverItem = (guest: GuestResource): MenuItem =>
+  mayRecover(guest) && { label: "Recover", icon: "heart", disabled: readOnly.value, run: () => open.recover(guest) };
 
 /** The power actions that fit the guest's state, the most common one first. */
 export function powerActions(guest: GuestResource): Power[] {
@@ -131,6 +139,7 @@ export function moreItems(guest: GuestResource): MenuItem[] {
 /** Everything that the user may do with a guest. */
 export function guestMenu(guest: GuestResource): MenuItem[] {
   return grouped(
+    [recoverItem(guest)],
     powerActions(guest).map((power) => powerItem(power, guest)),
     [
       canGuest(guest, "VM.Migrate") && {

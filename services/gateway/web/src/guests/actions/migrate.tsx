@@ -36,6 +36,7 @@ import {
 } from "../../ui/index.js";
 import "./actions.css";
 import { storageOption, writableStorages } from "./choices.js";
+import { EjectOffer } from "./eject.js";
 import type { GuestDialogProps } from "./menu.js";
 import { afterChecks, migration, usePreflight } from "./preflight.js";
 import { GUEST_ERRORS, idOf, migrationOf, titleOf } from "./rules.js";
@@ -152,11 +153,14 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
       <Status tone="off">Select to check</Status>
     );
   };
-  const blocked = !targets.includes(target)
-    ? "Select an online node."
-    : obstaclesOn(target)?.length
-      ? "The preflight checks failed for this node."
-      : false;
+  const checkAgain = () => {
+    preflight.repeat();
+    void askAgain();
+  };
+  const obstacles = obstaclesOn(target) ?? [];
+  const blocked = targets.includes(target)
+    ? obstacles.length > 0 && "The preflight checks failed for this node."
+    : "Select an online node.";
   const storages = writableStorages(target, isContainer(guest) ? "rootdir" : "images").map(storageOption);
   const diskList = list(disks.map((disk) => (disk.bytes ? `${disk.key} (${bytes(Number(disk.bytes))})` : disk.key)));
   return (
@@ -196,16 +200,10 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
           </div>
         ))}
       </fieldset>
+      {obstacles.length > 0 && <EjectOffer obstructed={[{ guest, obstacles }]} ejected={checkAgain} />}
       {targets.some((name) => obstaclesOn(name)?.length) && (
         <div>
-          <Button
-            small
-            icon="refresh"
-            onClick={() => {
-              preflight.repeat();
-              void askAgain();
-            }}
-          >
+          <Button small icon="refresh" onClick={checkAgain}>
             Check again
           </Button>
         </div>
@@ -219,9 +217,7 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
           hint={`Local disks are copied: ${diskList}.`}
         />
       )}
-      {disks.length > 0 && isManaged(guest) && (
-        <Notice tone="warn">Local disks are copied: {diskList}. HA cannot recover this guest if its node fails.</Notice>
-      )}
+      {disks.length > 0 && isManaged(guest) && <Notice>Local disks are copied: {diskList}.</Notice>}
     </FormDialog>
   );
 }

@@ -78,9 +78,10 @@ export function usePreflight(
   };
 }
 
-/** Checks several guests for one target, a few at a time. Returns the obstacles of those that are checked, by VMID. */
-export function useBulkPreflight(guests: GuestResource[], target: string): Map<number, string[]> {
-  const results = useMemo(() => new Map<number, string[]>(), [target]);
+/** Checks several guests for one target, a few at a time. `obstacles` has those that are checked, by VMID. */
+export function useBulkPreflight(guests: GuestResource[], target: string) {
+  const [round, setRound] = useState(0);
+  const results = useMemo(() => new Map<number, string[]>(), [target, round]);
   const [, render] = useState({});
   useEffect(() => {
     const stop = new AbortController();
@@ -91,5 +92,5 @@ export function useBulkPreflight(guests: GuestResource[], target: string): Map<n
     void runBounded(guests, { total: 4, perKey: 2, key: ({ node }) => node }, work, stop.signal);
     return () => stop.abort();
   }, [results]);
-  return results;
+  return { obstacles: results, repeat: () => setRound(round + 1) };
 }

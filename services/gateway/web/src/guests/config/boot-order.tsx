@@ -23,9 +23,6 @@ function BootOrderDialog({ subject, close }: { subject: Subject; close: () => vo
   const move = (key: string, to: number) => {
     const rest = order.filter((other) => other !== key);
     form.set("order", [...rest.slice(0, to), key, ...rest.slice(to)]);
-    // A browser drops the focus of an element that moves in the document.
-    const focused = document.activeElement;
-    setTimeout(() => focused instanceof HTMLElement && focused.focus());
   };
   const toggle = (key: string) =>
     form.set("enabled", enabled.includes(key) ? enabled.filter((other) => other !== key) : [...enabled, key]);

@@ -10,6 +10,7 @@ import {
   type Config,
   driveKind,
   fileOf,
+  freeKey,
   isDrive,
   isMount,
   keysOf,
@@ -19,6 +20,7 @@ import {
   storageOf,
   volumeOf,
   withChanges,
+  withoutDisc,
 } from "./model.js";
 import { flags, joined, others, type Setting } from "./settings.js";
 import { type Subject, save } from "./store.js";
@@ -27,14 +29,14 @@ import { deleteItem, moveItem, resizeItem } from "./volumes.js";
 /** The buses of a VM's disks. */
 export const BUSES = choices({ scsi: "SCSI", virtio: "VirtIO block", sata: "SATA", ide: "IDE" });
 
-/** A drive or mount point in words. */
-export function showVolume(key: string, value?: string): string {
+/** A drive or mount point in words. `stored` is the size in bytes that its storage reports, for a line without one. */
+export function showVolume(key: string, value?: string, stored = 0): string {
   const [properties, volume] = [propertiesOf(key, value), volumeOf(key, value)];
   const storage = storageOf(volume);
   if (isDrive(key) && driveKind(key, value) !== "disk") {
     return volume === "none" ? "No disc" : storage ? `${fileOf(volume)} on ${storage}` : volume;
   }
-  const size = sizeBytes(properties.get("size"));
+  const size = sizeBytes(properties.get("size")) || stored;
   const isBackedUp = isOn(properties.get("backup"), !(stem(key) === "mp" && volume.startsWith("/")));
   return joined(
     properties.get("mp"),
@@ -151,8 +153,11 @@ function kindOf(subject: Subject, key: string): Pick<Setting, "label"> & Partial
     );
   const [resize, move] = [resizeItem(subject, key), moveItem(subject, key)];
   if (stem(key) === "unused") {
-    const attach = { label: "Attach…", icon: "plus", run: () => attachUnused(subject, key) } as const;
-    return { label: "Unused disk", menu: [!isContainer(subject.guest) && attach, deleteItem(subject, key)] };
+    const command = `pct set ${subject.guest.vmid} --${freeKey(subject.state, "mp")} ${volumeOf(key, value)},mp=PATH`;
+    const disabled =
+      isContainer(subject.guest) && `The host mounts this volume, so only root on a node can attach it: ${command}`;
+    const attach = { label: "Attach…", icon: "plus", disabled, run: () => attachUnused(subject, key) } as const;
+    return { label: "Unused disk", menu: [attach, deleteItem(subject, key)] };
   }
   if (key === "rootfs") return { label: "Root disk", menu: [resize, move] };
   if (stem(key) === "mp")
@@ -166,18 +171,17 @@ function kindOf(subject: Subject, key: string): Pick<Setting, "label"> & Partial
     const body = "The VM no longer gets its cloud-init settings. They stay in its configuration.";
     return { label: "Cloud-init drive", icon: "cloud", menu: [removal(subject, key, "cloud-init drive", body)] };
   }
-  // `size` described the former disc.
-  const withDisc = (line: string | undefined, more = {}) => ({ [key]: withChanges(key, line, { size: "", ...more }) });
   const eject = {
     label: "Eject",
     icon: "disc",
-    run: () => save(subject, [key], () => withDisc(value, { file: "none" })),
+    run: () => save(subject, [key], () => ({ [key]: withoutDisc(key, value) })),
   } as const;
   return {
     label: "CD drive",
     icon: "disc",
     inputs: [discInput(key)],
-    finish: (change) => (change[key] ? withDisc(change[key]) : change),
+    // `size` described the former disc.
+    finish: (change) => (change[key] ? { [key]: withChanges(key, change[key], { size: "" }) } : change),
     menu: [
       volumeOf(key, value) !== "none" && eject,
       removal(subject, key, "CD drive", "Its ISO image stays on the storage."),
@@ -185,8 +189,8 @@ function kindOf(subject: Subject, key: string): Pick<Setting, "label"> & Partial
   };
 }
 
-/** One row for each volume and drive: the root disk first, unused disks last. */
-export function volumes(subject: Subject): Setting[] {
+/** One row for each volume and drive: the root disk first, unused disks last. `sizes` has those of unused volumes. */
+export function volumes(subject: Subject, sizes?: Map<string, number>): Setting[] {
   const rank = (key: string) => {
     if (isDrive(key))
       return driveKind(key, subject.state.next.get(key) ?? subject.state.current.get(key)) === "disk" ? 1 : 2;
@@ -198,7 +202,7 @@ export function volumes(subject: Subject): Setting[] {
       icon: "disk",
       keys: [key],
       device: true,
-      show: (config) => showVolume(key, config.get(key)),
+      show: (config) => showVolume(key, config.get(key), sizes?.get(volumeOf(key, config.get(key)))),
       reserved: /^(\/|cdrom$)/.test(volumeOf(key, subject.state.next.get(key))),
       ...kindOf(subject, key),
     }));

@@ -54,6 +54,9 @@ export function withChanges(key: string, value: string | undefined, changes: Rec
   return printProperties(properties, /^(startup|smbios1)$/.test(key) ? undefined : unnamed(key));
 }
 
+/** The line of a CD drive after its disc is ejected. `size` described that disc. */
+export const withoutDisc = (key: string, value?: string) => withChanges(key, value, { file: "none", size: "" });
+
 /** The volume, host path or `none` in the line of a drive or mount point. */
 export const volumeOf = (key: string, value?: string) =>
   propertiesOf(key, value).get(isMount(key) ? "volume" : "file") ?? "";

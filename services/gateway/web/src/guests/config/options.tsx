@@ -172,8 +172,23 @@ const containerGroups = ({ state }: Subject): Record<string, Setting[]> => ({
 const ELSEWHERE =
   /^(description|template|lock|meta|vmgenid|digest|parent|migration(id|restart)|ci(user|password|type|upgrade|custom)|sshkeys|ipconfig\d+|nameserver|searchdomain)$/;
 
-function described(key: string, { input, note, fallback }: Row): Setting {
-  const text: Input = { key, label: key, hint: note, fallback };
+/** The labels of the plain settings. A key that has none yet is shown with its note from the table. */
+const LABELS: Record<string, string> = {
+  "allow-ksm": "Merge identical memory pages",
+  arch: "Architecture",
+  bootdisk: "Boot disk of a legacy boot order",
+  entrypoint: "Init command",
+  hotplug: "Hot plugging",
+  keephugepages: "Keep huge pages after a stop",
+  shares: "Ballooning weight",
+  smp: "Sockets (legacy)",
+  spice_enhancements: "SPICE enhancements",
+  tdf: "Correct clock drift",
+  vmstatestorage: "Storage for saved memory",
+};
+
+function described(key: string, { input, note = "", fallback }: Row): Setting {
+  const text: Input = { key, label: LABELS[key] ?? `${key}: ${note}`, hint: `${key}: ${note}`, fallback };
   if (input !== "flag") return simple(text);
   return simple(fallback ? { ...text, type: "flag" } : { ...text, choices: choices({ "": "Automatic", 1: "Yes", 0: "No" }) });
 }

@@ -85,6 +85,20 @@ export function useImages(contents: string[], node?: string) {
   return useQuery(load, [contents.join(), usable.map((one) => `${one.node}/${one.name}`).join()]);
 }
 
+/** The sizes in bytes of a guest's volumes, by volume ID. Those on a storage that cannot be listed are missing. */
+export function useVolumeSizes({ vmid, node }: { vmid: number; node: string }, volumes: string[]) {
+  const load = async (signal: AbortSignal) => {
+    const lists = await Promise.allSettled(
+      [...new Set(volumes.map(storageOf))].map((storage) =>
+        client(ContentService, node).listContent({ storage, vmid }, { signal }),
+      ),
+    );
+    const contents = lists.flatMap((list) => (list.status === "fulfilled" ? list.value.contents : []));
+    return new Map(contents.map(({ volumeId, sizeBytes }) => [volumeId, Number(sizeBytes)]));
+  };
+  return useQuery(load, [vmid, node, volumes.join()]).data;
+}
+
 /** Whether an image can fill a disk. Cloud images that end in `.img` may be stored among the ISO images. */
 export const isDiskImage = (image: Image) =>
   image.content === "import" ? !/\.ov[af]$/i.test(image.volume) : /\.img$/i.test(image.volume);

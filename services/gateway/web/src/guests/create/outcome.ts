@@ -28,8 +28,8 @@ export async function once<V extends Common>(values: V, create: (values: V) => P
     },
     sessionStorage,
   );
-  // The replica and HA follow the creation in calls of their own.
-  const missing = values.ha && values.replica ? " It is not protected yet: add it to HA with its replica." : "";
+  // The replica and HA can follow the creation in calls of their own.
+  const missing = values.ha && !findGuest(vmid)?.haState ? " It is not protected yet: add it to HA." : "";
   if (isRepeated) toast(`The earlier attempt has already created guest ${vmid}.${missing}`, "warn");
   return vmid;
 }

@@ -10,8 +10,8 @@ export interface Setup {
   start: boolean;
 }
 
-/** Puts a guest under HA, which starts it if `start` is set. */
+/** Puts a guest under HA, which starts it if `start` is set. HA creates no replica of its own. */
 export async function addToHa(type: "vm" | "ct", vmid: number, start: boolean): Promise<void> {
   const settings = [{ key: "state", value: start ? "started" : "stopped" }];
-  await client(HaService).setResource({ sid: `${type}:${vmid}`, add: true, settings });
+  await client(HaService).setResource({ sid: `${type}:${vmid}`, add: true, settings, replica: "none" });
 }

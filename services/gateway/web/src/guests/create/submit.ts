@@ -9,7 +9,7 @@ import { type ErrorTexts, errorText, type Failure, reasonOf } from "../../api/er
 import { addJob } from "../../replication/api.js";
 import { syncJob } from "../../replication/async-state.js";
 import { can, refreshPermissions } from "../../state/permissions.js";
-import { findGuest, guests } from "../../state/resources.js";
+import { findGuest, findStorage, guests } from "../../state/resources.js";
 import { href } from "../../state/router.js";
 import { runTask } from "../../tasks/start.js";
 import { toast } from "../../ui/index.js";
@@ -98,9 +98,11 @@ interface Creation {
 async function create({ vmid, type, call }: Creation, values: Common, steps: Partial<Setup>): Promise<number> {
   const start = values.start && mayOnNew(values, "VM.PowerMgmt");
   const setup = { entries: [], minDiskMib: {}, ...steps, ha: values.ha && mayUseHa(), start };
-  // A VM is replicated only from its next start, so its job must exist before the first one.
-  const target = setup.ha ? values.replica : "";
-  const first = target ? { ...setup, ha: false, start: false } : setup;
+  // The setup would choose a replica for a local disk itself, so the form's choice, even of none, needs calls of its own.
+  // They precede the first start, from which on the VM is replicated.
+  const isLocal = type === "vm" && findStorage(values.node, values.storage)?.shared === false;
+  const addsHaLater = setup.ha && (isLocal || values.replica !== "");
+  const first = addsHaLater ? { ...setup, ha: false, start: false } : setup;
   let problem = "";
   try {
     await runTask(`Create ${type === "vm" ? "VM" : "container"} ${vmid}`, (options) => call(first, options));
@@ -111,8 +113,8 @@ async function create({ vmid, type, call }: Creation, values: Common, steps: Par
   await Promise.all([arrival(vmid), refreshPermissions()]);
   const created = `${type === "vm" ? "VM" : "Container"} ${vmid} was created`;
   try {
-    if (target && !problem) {
-      await addJob({ vmid }, syncJob(target, values.asyncState));
+    if (addsHaLater && !problem) {
+      if (values.replica) await addJob({ vmid }, syncJob(values.replica, values.asyncState));
       await addToHa(type, vmid, start);
     }
   } catch (error) {

@@ -4,10 +4,12 @@ import { GuestResource_State } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../../api/client.js";
 import { sentence } from "../../api/errors.js";
 import { GuestCharts } from "../../charts/history.js";
+import { describeProtection } from "../../ha/protection.js";
 import { HaTrouble } from "../../ha/trouble.js";
+import { protectionOf } from "../../ha/verdicts.js";
 import { ReplicationCard } from "../../replication/card.js";
 import { can } from "../../state/permissions.js";
-import { findPool, type GuestProps, guestStatus, isContainer, isManaged, isRunning } from "../../state/resources.js";
+import { findPool, type GuestProps, guestStatus, isContainer, isRunning } from "../../state/resources.js";
 import { href } from "../../state/router.js";
 import {
   Button,
@@ -43,7 +45,7 @@ function EditButton({ subject, setting }: { subject?: Subject; setting: Setting 
 function StatusCard({ guest, subject }: GuestProps & { subject?: Subject }) {
   const { tone, text } = guestStatus(guest);
   const { usage, pool, haState } = guest;
-  const ha = haState ? `Managed: ${haState.replace("_", " ")}` : "Not managed";
+  const ha = haState ? describeProtection(protectionOf(guest))[1] : "Not managed";
   const tags = (
     <span class="row">
       {guest.tags.length ? guest.tags.map((name) => <Tag key={name} name={name} />) : <span class="muted">None</span>}
@@ -144,12 +146,11 @@ export function GuestSummary({ guest }: GuestProps) {
       {isUnknown ? (
         <Notice tone="warn" title={`Node ${guest.node} does not report.`}>
           The state of this guest is unknown.
-          {isManaged(guest) && " If the node stays down, HA looks for another one that can run the guest."}
         </Notice>
       ) : (
         config.error !== undefined && <ErrorState error={config.error} retry={config.reload} />
       )}
-      {["error", "fence", "recovery"].includes(guest.haState) && <HaTrouble guest={guest} />}
+      <HaTrouble guest={guest} />
       {!isUnknown && !isRunning(guest) && !guest.template && <Failure guest={guest} />}
       {subject && (
         <PendingNotice subject={subject}>
