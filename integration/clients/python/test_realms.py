@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 
 from nodes import BIN, Cluster, run
 from providers import BASE, CLIENT_KEY, PASSWORD, Directory, OpenId, group, person, query
-from wait import PATIENCE_SECONDS
+from wait import PATIENCE_SECONDS, until
 
 REDIRECT = "https://ui.invalid"
 # Each request has its own address, and so its own count of failures.
@@ -30,7 +30,7 @@ class Realms(unittest.TestCase):
         cls.home = Path(cls.cluster.dir)
         cls.tls = ssl.create_default_context(cafile=cls.cluster.credentials("hp1")["ca"])
         cls.tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        people = [person("al", "givenName: Al: 100%\nmail: al@example.org"), person("bo"), person("in:valid")]
+        people = [person("al", "givenName: Al: 100%\nmail: al@example.org"), person("bo"), person("in:valid"), person("jörg")]
         people += [person(f"u{number}") for number in range(450)]
         groups = [group("ops", "al", "bo"), group("all-eu", "al"), group("mixed", "al")]
         cls.directory = Directory(undo, cls.home / "slapd", people + groups)
@@ -148,6 +148,20 @@ class Realms(unittest.TestCase):
         self.pveum("realm modify pam --tfa type=oath")
         self.ok(self.log_in("root@pam", "the cluster's own"))
 
+    def test_a_job_synchronizes_a_directory_on_its_schedule(self):
+        def pvesh(line):
+            return json.loads(self.cluster.on("hp2", f"pvesh {line} -o json"))
+
+        self.add_directory("timed", "--filter uid=al")
+        self.addCleanup(self.pveum, "realm delete timed")
+        self.cluster.catch_up("hp2")
+        job = "/cluster/jobs/realm-sync/often"
+        self.assertRaisesRegex(AssertionError, "ldap and ad", pvesh, f"create {job} --realm pve --schedule daily")
+        pvesh(f"create {job} --realm timed --schedule *:*:0/2 --scope users")
+        self.addCleanup(pvesh, f"delete {job}")
+        self.assertLessEqual({"realm": "timed", "enabled": 1}.items(), pvesh(f"get {job}").items())
+        until("the job has added the user", lambda: self.user("al@timed"))
+
     def test_a_directory_provides_users_and_only_its_own_groups(self):
         self.add_directory("corp", "--case-sensitive 0")
         self.add_directory("eu-corp")
@@ -156,7 +170,7 @@ class Realms(unittest.TestCase):
         self.assertIn("add user al@corp\n", self.pveum("realm sync corp --dry-run 1"))
         self.fails(self.log_in("al@corp"), 401)
         report = self.pveum("realm sync corp")
-        self.assertEqual((report.count("add user "), report.count("skipped")), (453, 3))
+        self.assertEqual((report.count("add user "), report.count("skipped")), (453, 4))
         al = self.user("al@corp")
         self.assertEqual(
             [al[key] for key in ("firstname", "email", "groups", "realm-type")],
@@ -190,6 +204,37 @@ class Realms(unittest.TestCase):
         self.ok(self.send("GET /version", login=login))
         self.pveum("realm delete corp")
         self.fails(self.send("GET /version", login=login), 401)
+
+    def test_an_imported_realm_admits_its_listed_users_or_doctor_names_them(self):
+        def append(path, text):
+            self.cluster.pvecm("hp1", "cfg", "put", path, stdin=self.cluster.pvecm("hp1", "cfg", "get", path) + text)
+
+        def restricted():
+            command = [os.path.join(BIN, "pvecm"), "--root", self.home / "hp1", "doctor"]
+            report = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_SECONDS).stdout
+            return "".join(line for line in report.splitlines() if "LOGIN_RESTRICTED" in line)
+
+        self.add_directory("old")
+        self.addCleanup(self.pveum, "realm delete old")
+        self.pveum("user add al@old")
+        append("user.cfg", "\nuser:jörg@old:1:0::::::\nacl:1:/:jörg@old:PVEAuditor:\n")
+        domains = self.cluster.pvecm("hp1", "cfg", "get", "domains.cfg")
+        imported = domains.replace("ldap: old\n", "ldap: old\n\tsync_attributes email=mail,keys=otpKey\n")
+        self.cluster.pvecm("hp1", "cfg", "put", "domains.cfg", stdin=imported)
+        self.cluster.pvecm("hp1", "cfg", "rm", "priv/realm/old.pw")
+        self.assertIn("al@old", restricted())
+        self.assertIn("'bind_dn' has no password", self.pveum("user list"))
+
+        self.cluster.pvecm("hp1", "cfg", "put", "-p", "priv/ldap/old.pw", stdin=f"{PASSWORD}\n")
+        self.assertNotIn("al@old", restricted())
+        self.assertIn("invalid sync_attributes", self.pveum("realm sync old", 255))
+        self.cluster.catch_up("hp2")
+        login = self.ok(self.renew(self.ok(self.log_in("jörg@old"))))
+        self.ok(self.send("GET /nodes/hp2/status", login=login))
+
+        self.pveum("realm modify old --delete sync_attributes")
+        self.pveum("realm modify old --delete password")
+        self.assertIn("al@old", restricted())
 
     def test_tls_is_verified_and_the_second_server_takes_over(self):
         self.add_directory("tls")

@@ -269,6 +269,17 @@ class StoragesBackupsAndHa(unittest.TestCase):
         self.cluster.catch_up("hp2")
         self.finish(self.call("POST /nodes/hp2/qemu", **restore), "qmrestore")
 
+    def test_a_restore_over_a_guest_of_another_node_says_where_to_run_it(self):
+        self.pvesh("create /nodes/hp2/qemu --vmid 111 --memory 16")
+        self.addCleanup(self.pvesh, "delete /nodes/hp2/qemu/111")
+        self.finish(self.call("POST /nodes/hp2/vzdump", vmid=111), "vzdump")
+        (archive,) = self.call(f"GET {LOCAL}/content", content="backup", vmid=111)
+        self.addCleanup(self.pvesh, f"delete {LOCAL}/content/{archive['volid']}")
+        path = self.cluster.on("hp2", f"pvesm path {archive['volid']}").strip()
+        self.cluster.catch_up("hp1")
+        self.assertRaisesRegex(AssertionError, "add '--at hp2'", self.cluster.on, "hp1", f"qmrestore {path} 111 --force")
+        self.cluster.on("hp1", f"qmrestore {archive['volid']} 111 --force --at hp2")
+
     def test_backup_jobs_are_edited(self):
         def uncovered():
             return [

@@ -75,6 +75,7 @@ pub const NAME: &str = "gatewayd";
 pub struct Gateway {
     daemon: Daemon,
     node: Arc<LocalNode>,
+    logins: Arc<Logins>,
     router: Router,
     metrics: Router,
     socket: UnixListener,
@@ -119,8 +120,9 @@ impl Gateway {
         let socket = quorate_daemon::listen::listen(&daemon.socket())?;
         let node = local_node(&daemon, address)?;
         let tls = Arc::new(ServerTls::new(node.clone())?);
-        let proxy = proxy(&daemon, &node);
+        let (proxy, logins) = proxy(&daemon, &node);
         Ok(Self {
+            logins,
             metrics: proxy.metrics_router(),
             router: proxy.into_router(),
             listen: quorate_daemon::gateway_listen::effective(&daemon.root, &daemon.node)?,
@@ -176,6 +178,8 @@ impl Gateway {
         let local = serve::local_calls(self.router, self.socket, shutdown.clone());
         tasks.spawn("socket-calls", local);
         tasks.spawn("custom-certificates", self.tls.follow_custom_certificates(shutdown.clone()));
+        let jobs = shutdown.clone().run_until_cancelled_owned(access::sync_jobs::schedule(self.logins));
+        tasks.spawn("realm-sync-jobs", async move { jobs.await.unwrap_or_default() });
         tasks.spawn("prune-tasks", tasks::prune(self.daemon.clone()));
         expiry::register(&self.daemon.metrics, self.node.identity.clone());
         tasks.spawn(
@@ -196,7 +200,7 @@ fn local_node(daemon: &Daemon, address: SocketAddr) -> Result<Arc<LocalNode>, Fa
     Ok(Arc::new(LocalNode { name, address, password_join, store: daemons.store(), daemons, identity }))
 }
 
-fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> Proxy {
+fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> (Proxy, Arc<Logins>) {
     let members = Members::new(daemon.root.clone(), node.store.clone());
     let sessions = Sessions::new(&daemon.root, node.store.clone());
     let health = NodeHealth::new(node.daemons.clone(), daemon.shutdown.clone());
@@ -204,7 +208,7 @@ fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> Proxy {
     let tasks = tasks::Tasks::new(daemon, node.clone(), members.clone(), peers.clone());
     let logins = Arc::new(Logins::new(daemon, node.clone(), members, sessions));
     let own = own_services(&logins, health, tasks);
-    Proxy::new(logins, peers, own, daemon.metrics.clone())
+    (Proxy::new(logins.clone(), peers, own, daemon.metrics.clone()), logins)
 }
 
 /// The services that the gateway serves itself. Reflection describes those of all daemons.

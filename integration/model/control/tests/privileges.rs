@@ -34,7 +34,7 @@ everybody:
     gateway.Access LogIn ListUsers
     gateway.Cluster GetCluster
     access.Ticket CreateTicket ListRealms
-    access.Realm GetRealm BeginOpenIdLogin FinishOpenIdLogin
+    access.Realm GetRealm ListRealmSyncJobs BeginOpenIdLogin FinishOpenIdLogin
     access.User ListUsers ListGroups
     access.Permission ListRoles ListAcl GetPermissions ListPools
     task.Task ListTasks WatchTasks
@@ -51,6 +51,7 @@ everybody:
     ha.Ha GetStatus ListResources
 Admin Auditor SysAdmin:
     system.System GetTime GetDns GetHosts ListServices ListDisks GetSmart ListPackageUpdates
+    system.System ListPackageVersions ListPackageRepositories
     gateway.Cluster ListTokens ListRemovedNodes GetNode
     gateway.Diagnostics ExamineNode ExamineCluster ListFindings
     gateway.Finding ReportFindings
@@ -135,6 +136,7 @@ MappingAdmin:
 Admin PoolAdmin:
     access.Permission CreatePool UpdatePool DeletePool
 :
+    access.Realm SetRealmSyncJob DeleteRealmSyncJob
     gateway.Access SetUser
     gateway.Cluster RevokeToken RemoveNode
     gateway.Diagnostics MuteFinding UnmuteFinding

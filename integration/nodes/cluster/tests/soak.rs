@@ -126,7 +126,8 @@ impl Method {
                 .contains(&self.name.as_str());
         }
         // These run the host's programs, or read logs that grow during the test.
-        !["GetReport", "ListPackageUpdates", "ReadJournal"].contains(&self.name.as_str())
+        !["GetReport", "ListPackageUpdates", "ListPackageVersions", "ListPackageRepositories", "ReadJournal"]
+            .contains(&self.name.as_str())
             && matches!(self.rule, Rule::Read | Rule::AnyAuthenticated)
     }
 

@@ -50,6 +50,19 @@ impl Actor {
         Ok(Self { logins, permissions, caller, method, from: peer(request), is_recent })
     }
 
+    /// Root on this node, for a scheduled job.
+    pub(super) fn root(logins: &Arc<Logins>, method: &'static str) -> Self {
+        let caller = Caller::Local { uid: 0 };
+        Self {
+            logins: logins.clone(),
+            permissions: caller.permissions(),
+            caller,
+            method,
+            from: None,
+            is_recent: false,
+        }
+    }
+
     /// The current accounts.
     pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>, Error> {
         self.logins.sessions.accounts().await

@@ -10,7 +10,7 @@
 //! | `input.rs` | validation of names, text and times |
 //! | `users.rs`, `tokens.rs`, `factors.rs`, `groups.rs` | UserService |
 //! | `roles.rs`, `acl.rs`, `pools.rs` | PermissionService |
-//! | `realms.rs`, `sync.rs` | RealmService |
+//! | `realms.rs`, `sync.rs`, `sync_jobs.rs` | RealmService |
 //! | `provision.rs` | the users and groups that a realm's provider may change |
 //! | `simple.rs` | the users of AccessService, who have one of two roles |
 
@@ -26,6 +26,7 @@ mod realms;
 mod roles;
 pub(crate) mod simple;
 mod sync;
+pub(crate) mod sync_jobs;
 mod tokens;
 mod users;
 
@@ -115,6 +116,9 @@ serve! {
     update_realm(UpdateRealmRequest) -> UpdateRealmResponse = realms::update;
     delete_realm(DeleteRealmRequest) -> DeleteRealmResponse = realms::delete;
     sync_realm(SyncRealmRequest) -> SyncRealmResponse = sync::run;
+    list_realm_sync_jobs(ListRealmSyncJobsRequest) -> ListRealmSyncJobsResponse = sync_jobs::list;
+    set_realm_sync_job(SetRealmSyncJobRequest) -> SetRealmSyncJobResponse = sync_jobs::set;
+    delete_realm_sync_job(DeleteRealmSyncJobRequest) -> DeleteRealmSyncJobResponse = sync_jobs::delete;
     begin_open_id_login(BeginOpenIdLoginRequest) -> BeginOpenIdLoginResponse = openid_login::begin;
     finish_open_id_login(FinishOpenIdLoginRequest) -> FinishOpenIdLoginResponse = openid_login::finish;
 }

@@ -21,10 +21,13 @@ use super::{
     realms::{existing, realm_path},
 };
 use crate::{
+    auth::ascii_name,
     error::Error,
     realms::{Realm, Realms, directory::Listing, worker::Job},
 };
 
+/// The type of the task that records a synchronization.
+pub(super) const TASK: &str = "auth-realm-sync";
 /// Deadline of a directory's listing.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -147,14 +150,17 @@ fn plan(mut planner: Planner<'_>, listing: &Listing, options: &Options) -> Resul
     Ok(plan)
 }
 
+/// A realm that can be synchronized.
+pub(super) fn directory<'a>(realms: &'a Realms, id: &str) -> Result<&'a Realm, Error> {
+    let realm = Some(existing(realms, id)?).filter(|realm| realm.kind.is_directory());
+    realm.ok_or_else(|| Error::invalid_field("realm", "only realms of type ldap and ad can be synchronized"))
+}
+
 pub(super) async fn run(actor: &Actor, request: SyncRealmRequest) -> Result<SyncRealmResponse, Error> {
     actor.require(&realm_path(&request.id), Privilege::RealmAllocateUser)?;
     actor.require(GROUPS, Privilege::UserModify)?;
     let accounts = actor.accounts().await?;
-    let (realm, providers) = (existing(&accounts.realms, &request.id)?, &actor.logins.providers);
-    if !realm.kind.is_directory() {
-        return Err(Error::invalid_field("realm", "only realms of type ldap and ad can be synchronized"));
-    }
+    let (realm, providers) = (directory(&accounts.realms, &request.id)?, &actor.logins.providers);
     let options = Options::of(realm, &request.options)?;
     let job = Job::List { realm: providers.with_secret(realm).await?, with_groups: options.groups };
     let listing = providers.limit(&format!("sync {}", realm.name), TIMEOUT, providers.workers.run(job)).await;
@@ -172,10 +178,9 @@ pub(super) async fn run(actor: &Actor, request: SyncRealmRequest) -> Result<Sync
         })
         .await?;
     }
-    let spec =
-        Spec::new(if request.dry_run { "auth-realm-sync-test" } else { "auth-realm-sync" }, &realm.name);
+    let spec = Spec::new(if request.dry_run { "auth-realm-sync-test" } else { TASK }, &realm.name);
     let (recorder, user) =
-        (actor.logins.recorder.clone(), actor.id().unwrap_or(quorate_task::ROOT).to_owned());
+        (actor.logins.recorder.clone(), ascii_name(actor.id().unwrap_or(quorate_task::ROOT)).into_owned());
     // Spawned, so that a cancelled call leaves no unfinished task.
     let recorded = tokio::spawn(async move {
         let task = recorder.begin(spec, &user).await;

@@ -81,6 +81,11 @@ fn access(table: &mut Table) {
     service(table, "quorate.access.v1.RealmService")
         .add("BeginOpenIdLogin FinishOpenIdLogin", only(Public))
         .add("GetRealm", open(Read, "for the settings, `Realm.Allocate` or `Sys.Audit` on the realm"))
+        .add("ListRealmSyncJobs", open(Read, "`Realm.Allocate` or `Sys.Audit` on a job's realm"))
+        .add(
+            "SetRealmSyncJob DeleteRealmSyncJob",
+            open(Manage, "`Permissions.Modify` on `/`, and those of `SyncRealm`"),
+        )
         .add("CreateRealm UpdateRealm DeleteRealm SyncRealm", open(Manage, REALMS));
     service(table, "quorate.access.v1.TicketService").add("CreateTicket ListRealms", only(Public));
     service(table, "quorate.access.v1.UserService")
@@ -388,7 +393,10 @@ fn guest_services(table: &mut Table) {
         .add("SetDns SetHosts", only(Root))
         .add("ReadFirewallLog", by_request(Read, LOG, read_firewall_log))
         .add("ReadJournal", node(Read, &[SysSyslog]))
-        .add("ListPackageUpdates", node(Read, &[SysAudit, SysModify]))
+        .add(
+            "ListPackageUpdates ListPackageVersions ListPackageRepositories",
+            node(Read, &[SysAudit, SysModify]),
+        )
         .add(
             "GetReport",
             by_request(Read, REPORT, |(): (), required| {

@@ -33,7 +33,6 @@ const TABLE: &[(&str, &str, Support, &str)] = &[
     ("POST /vzdump", "lockwait", Ignored, "backups of different guests do not wait for each other"),
     ("POST /vzdump", "stdout?", Rejected, "run vzdump --stdout on a node"),
     ("POST /vzdump, POST /cluster/backup, PUT /cluster/backup/{id}", "stop?", Rejected, "stop the task of the running backup"),
-    ("POST /cluster/backup, PUT /cluster/backup/{id}", "dow starttime", Rejected, "use 'schedule', such as 'sat 02:00'"),
     ("POST /storage", "authsupported datastore iscsiprovider portal target", Rejected, OF_OTHER_STORAGES),
     ("POST /storage, PUT /storage/{storage}", "comstar_hg comstar_tg encryption-key fingerprint lio_tpg master-pubkey nowritecache? port skip-cert-verification? zfs-base-path", Rejected, OF_OTHER_STORAGES),
     ("POST /ha/resources, PUT /ha/resources/{sid}", "auto-rebalance?", Rejected, "one guest cannot be excluded; pin it with a node-affinity rule"),

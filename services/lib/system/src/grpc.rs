@@ -113,6 +113,22 @@ impl SystemService for System {
         Ok(Response::new(self.packages.updates(&self.root).await?))
     }
 
+    async fn list_package_versions(
+        &self,
+        _: Request<api::ListPackageVersionsRequest>,
+    ) -> Reply<api::ListPackageVersionsResponse> {
+        Ok(Response::new(api::ListPackageVersionsResponse { packages: crate::packages::installed().await? }))
+    }
+
+    async fn list_package_repositories(
+        &self,
+        _: Request<api::ListPackageRepositoriesRequest>,
+    ) -> Reply<api::ListPackageRepositoriesResponse> {
+        Ok(Response::new(api::ListPackageRepositoriesResponse {
+            repositories: crate::repositories::list(&self.root).await?,
+        }))
+    }
+
     async fn get_time(&self, _: Request<api::GetTimeRequest>) -> Reply<api::GetTimeResponse> {
         Ok(Response::new(etc::access(&self.root, time::get).await?))
     }

@@ -9,7 +9,8 @@
 //! | `services.rs` | the state of the daemons and of the host's services |
 //! | `journal/` | systemd's journal, or the log files of quorate-node |
 //! | `disks/` | the disks, their SMART data and their findings |
-//! | `packages.rs` | pending updates |
+//! | `packages.rs` | installed packages and pending updates |
+//! | `repositories.rs` | the package repositories |
 //! | `etc/` | the time zone and name resolution; nothing else changes the host |
 //! | `report/` | the support report, and its allow lists |
 
@@ -19,6 +20,7 @@ mod grpc;
 mod journal;
 mod packages;
 pub mod report;
+mod repositories;
 mod services;
 
 use std::path::Path;

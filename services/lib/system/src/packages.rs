@@ -1,4 +1,4 @@
-//! Pending package updates, according to the lists that `apt-get update` has stored.
+//! The installed packages and their pending updates, according to the lists that `apt-get update` has stored.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use std::{
 use prost_types::Timestamp;
 use quorate_daemon::Root;
 use quorate_program::Program;
-use quorate_proto::system::v1::{ListPackageUpdatesResponse, PackageUpdate};
+use quorate_proto::system::v1::{InstalledPackage, ListPackageUpdatesResponse, PackageUpdate};
 use tokio::sync::Mutex;
 
 use crate::{Error, Result, owns_host};
@@ -19,6 +19,10 @@ use crate::{Error, Result, owns_host};
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// The settings of apt that name the files on which the result depends.
 const INPUTS: &str = "State::status State::lists Etc::main Etc::parts Etc::sourcelist Etc::sourceparts Etc::preferences Etc::preferencesparts";
+
+/// The beginnings of the names of the packages that matter to a node.
+const RELEVANT: &str =
+    "quorate qemu lxc linux-image systemd lvm2 zfs ceph nftables ovmf swtpm smartmontools chrony";
 
 /// Files with their times of change.
 type Stamps = Vec<(PathBuf, Option<(i64, i64)>)>;
@@ -46,6 +50,36 @@ impl Packages {
     }
 }
 
+/// The lines that `dpkg-query` prints for the packages that matter to a node. `format` must begin with the name.
+pub(crate) async fn query_relevant(format: &str) -> Result<String> {
+    let all = Program::new("dpkg-query", "dpkg").args(["--show", "--showformat", format]).run().await?;
+    Ok(all
+        .split_inclusive('\n')
+        .filter(|line| RELEVANT.split(' ').any(|name| line.starts_with(name)))
+        .collect())
+}
+
+/// Those of them that are installed.
+pub(crate) async fn installed() -> Result<Vec<InstalledPackage>> {
+    let format = "${Package}\t${db:Status-Status}\t${Version}\t${Architecture}\t${Section}\t${Priority}\t${binary:Summary}\n";
+    let parse = |line: &str| {
+        let [package, "installed", version, architecture, section, priority, title] =
+            line.splitn(7, '\t').collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        Some(InstalledPackage {
+            package: package.into(),
+            version: version.into(),
+            architecture: architecture.into(),
+            title: title.into(),
+            section: section.into(),
+            priority: priority.into(),
+        })
+    };
+    Ok(query_relevant(format).await?.lines().filter_map(parse).collect())
+}
+
 /// apt gives a list the modification time that it has on the server, so this is the time of the inode's change.
 fn changed(path: &Path) -> Option<(i64, i64)> {
     fs::metadata(path).ok().map(|file| (file.ctime(), file.ctime_nsec()))
@@ -67,7 +101,7 @@ async fn stamps() -> Result<Stamps> {
 }
 
 /// A node that shares its host does not write apt's cache.
-fn apt(root: &Root, program: &str) -> Program {
+pub(crate) fn apt(root: &Root, program: &str) -> Program {
     let tool = Program::new(program, "apt").deadline(TIMEOUT);
     if owns_host(root) { tool } else { tool.args(["-oDir::Cache::pkgcache=", "-oDir::Cache::srcpkgcache="]) }
 }

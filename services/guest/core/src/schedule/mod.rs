@@ -18,7 +18,6 @@
 //! The driver reads the records *before* the jobs and the guests, and calls [`Scheduler::observe`], then
 //! [`Scheduler::review`] for each guest, then [`Scheduler::next_run`].
 
-mod events;
 #[cfg(test)]
 mod tests;
 
@@ -34,7 +33,7 @@ use quorate_formats::{
 };
 use quorate_types::Vmid;
 
-pub use self::events::next_after;
+pub use quorate_formats::jobs::events::next_after;
 
 /// How late a run may be queued, and how long a node may be offline before its runs are given up. It covers a restart of guestd
 /// and an HA recovery.

@@ -60,6 +60,11 @@ impl Policy {
         }
     }
 
+    /// The tags of `user-allow-list` that users may set.
+    pub fn listed(&self) -> impl Iterator<Item = &str> {
+        self.listed.difference(&self.registered).map(String::as_str)
+    }
+
     /// The rule for a [`normalized`] tag.
     #[must_use]
     pub fn permits(&self, tag: &str) -> Permitted {

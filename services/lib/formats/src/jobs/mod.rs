@@ -11,10 +11,14 @@
 //! | file | holds |
 //! |---|---|
 //! | `calendar.rs` | the syntax of `schedule` |
+//! | `events.rs` | the times of a schedule |
+//! | `realm_sync.rs` | the jobs that synchronize a realm |
 //! | `retention.rs` | the syntax of `prune-backups` |
 //! | `record.rs` | the stored state of each guest's jobs |
 
 pub mod calendar;
+pub mod events;
+pub mod realm_sync;
 pub mod record;
 pub mod retention;
 
@@ -128,8 +132,7 @@ pub fn parse(content: &[u8]) -> Result<Vec<Definition>, SectionError> {
 pub(crate) fn check(content: &str) -> Result<Vec<Finding>, SectionError> {
     let sections = section::parse(content)?;
     let active = sections.iter().filter(|section| section.flag("enabled", true));
-    let mut findings: Vec<Finding> =
-        active.flat_map(|section| JOBS.check(&section.kind, &section.name, section.entries())).collect();
+    let mut findings: Vec<Finding> = active.flat_map(check_section).collect();
     let rejected: BTreeSet<String> =
         findings.iter().filter(|finding| finding.is_rejected()).map(|finding| finding.key.clone()).collect();
     for Definition { id, job, .. } in parse(content.as_bytes())?.into_iter().filter(|one| one.is_enabled) {
@@ -138,6 +141,17 @@ pub(crate) fn check(content: &str) -> Result<Vec<Finding>, SectionError> {
         findings.extend(finding.filter(|finding| !rejected.contains(&finding.key)));
     }
     Ok(findings)
+}
+
+/// The keys in [`JOBS`] are those of a backup job, so a realm's job has its own check.
+fn check_section(section: &Section) -> Vec<Finding> {
+    if section.kind != realm_sync::KIND {
+        return JOBS.check(&section.kind, &section.name, section.entries());
+    }
+    let key = format!("{}:{}", section.kind, section.name);
+    Vec::from_iter(
+        realm_sync::SyncJob::of(section).err().map(|reason| Finding::new(&key, Support::Rejected, reason)),
+    )
 }
 
 /// The first of a job's keys that is unknown. Such a job prunes nothing.
@@ -242,7 +256,7 @@ mod tests {
         let file = "vzdump: backup-5f1c0d2e-9a41\n\tcomment Every night\n\tschedule 21:00\n\tall 1\n\tcompress zstd\n\
             \tenabled 1\n\texclude 101,102\n\tfleecing 0\n\tmailnotification always\n\tmode snapshot\n\
             \tnotes-template {{guestname}}\\nC:\\\\new\n\tprune-backups keep-daily=7,keep-last=2\n\tstorage nas\n\n\
-            realm-sync: ldap\n\tschedule daily\n";
+            realm-sync: ldap\n\trealm ldap\n\tschedule daily\n";
         let [definition] = &parse(file.as_bytes()).unwrap()[..] else { panic!("one backup job") };
         let job = definition.job.as_ref().unwrap();
         assert_eq!(job.selection, Selection::AllExcept(vmids("101 102").unwrap()));

@@ -11,7 +11,14 @@ use crate::jobs::{self, calendar::CalendarEvent, retention::KeepCounts};
 pub static JOBS: SectionSchema = SectionSchema {
     path: crate::paths::JOBS_CFG,
     disabled_by: Some(("enabled", False)),
-    types: &[implemented("vzdump", Any, "a backup job"), ignored("realm-sync", Any, "this job never runs")],
+    types: &[
+        implemented("vzdump", Any, "a backup job"),
+        implemented(
+            "realm-sync",
+            Any,
+            "synchronizes its `realm`; it has `schedule`, `enabled`, `comment` and the options of `pveum realm sync`",
+        ),
+    ],
     keys: Schema {
         rows: &[
             implemented(

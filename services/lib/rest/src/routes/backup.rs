@@ -24,6 +24,13 @@ const HINTS: &str = "fleecing ionice pbs-change-detection-mode performance pigz 
 
 pub(super) fn routes() -> Vec<Route> {
     let hints = HINTS.split(' ').map(|name| Param::string(name).describe("No effect; the task log says so."));
+    let older_schedule = || {
+        [
+            Param::string("starttime").describe("HH:MM; the older form of 'schedule'."),
+            Param::string("dow")
+                .describe("The weekdays of 'starttime', such as mon,fri. Default: every day."),
+        ]
+    };
     let pruning = || {
         let policy = Param::string("prune-backups").describe("Default: the policy of the storage.");
         [policy, Param::choice("type", &["qemu", "lxc"]), Param::vmid("vmid")]
@@ -72,10 +79,12 @@ pub(super) fn routes() -> Vec<Route> {
         Route::get("/cluster/backup", "List the backup jobs.", list),
         Route::post("/cluster/backup", "Create a backup job.", |c| set(c, true))
             .params([Param::string("id").describe("Generated if it is omitted.")])
-            .params(section::params(&JOBS.keys, false)),
+            .params(section::params(&JOBS.keys, false))
+            .params(older_schedule()),
         Route::get("/cluster/backup/{id}", "Read a backup job.", read),
         Route::put("/cluster/backup/{id}", "Change a backup job.", |c| set(c, false))
-            .params(section::params(&JOBS.keys, true)),
+            .params(section::params(&JOBS.keys, true))
+            .params(older_schedule()),
         Route::delete("/cluster/backup/{id}", "Delete a backup job.", delete),
         Route::get(
             "/cluster/backup-info/not-backed-up",
@@ -226,9 +235,24 @@ async fn read(c: Context) -> Result<Value> {
     found.ok_or_else(|| Error::failed(format!("backup job '{}' does not exist", excerpt(&id))))
 }
 
+/// The schedule that `dow` and `starttime` stand for, if they are given.
+fn older_schedule(c: &Context) -> Result<Option<String>> {
+    let (days, time) = (c.list("dow").join(","), c.text("starttime"));
+    match (days.is_empty(), time.is_empty()) {
+        (true, true) => Ok(None),
+        (false, true) => Err(Error::param("starttime", "it is required with 'dow'")),
+        _ if c.has("schedule") => {
+            Err(Error::param("starttime", "'schedule' and 'starttime' exclude each other"))
+        }
+        _ if !time.contains(':') => Err(Error::param("starttime", "expected HH:MM")),
+        _ => Ok(Some(format!("{days} {time}").trim_start().to_owned())),
+    }
+}
+
 async fn set(c: Context, add: bool) -> Result<Value> {
-    let entries =
-        section::settings(&c, &["id"])?.into_iter().map(|(key, value)| ConfigEntry { key, value }).collect();
+    let schedule = older_schedule(&c)?.map(|schedule| ("schedule".to_owned(), schedule));
+    let settings = section::settings(&c, &["id", "dow", "starttime"])?.into_iter().chain(schedule);
+    let entries = settings.map(|(key, value)| ConfigEntry { key, value }).collect();
     let request = api::SetBackupJobRequest { id: c.text("id"), entries, add, digest: c.text("digest") };
     BackupJobServiceClient::new(c.local()).set_backup_job(request).await?;
     Ok(Value::Null)

@@ -12,6 +12,7 @@ mod guest;
 mod ha;
 mod health;
 mod host;
+mod jobs;
 mod journal;
 mod network;
 mod nodes;
@@ -48,6 +49,7 @@ pub(crate) fn all() -> Vec<Route> {
         version::routes(),
         certificates::routes(),
         system::routes(),
+        jobs::routes(),
         journal::routes(),
         acme::routes(),
         catalog::routes(),

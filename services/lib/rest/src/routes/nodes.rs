@@ -37,7 +37,8 @@ async fn power(c: Context) -> Result<Value> {
 
 async fn options(c: Context) -> Result<Value> {
     let only = c.str("property");
-    if only.is_some_and(|key| !NODE.knows(key)) {
+    // A node has no `location` here, so a client that asks for it gets an empty result.
+    if only.is_some_and(|key| key != "location" && !NODE.knows(key)) {
         return Err(Error::param("property", "no such option"));
     }
     let mut client = NodeOptionsServiceClient::new(c.channel());

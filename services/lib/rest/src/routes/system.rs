@@ -1,11 +1,12 @@
-//! A node's services, disks, package updates and support report.
+//! A node's services, disks, packages and support report.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use quorate_daemon::client::deadline;
 use quorate_proto::system::v1::{self as api, SmartHealth, system_service_client::SystemServiceClient};
 use quorate_types::Reason;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use crate::{
     Channel, Context, Error, MESSAGE_MAX, Param, Result, Route,
@@ -31,6 +32,12 @@ pub(super) fn routes() -> Vec<Route> {
             "List the updates that the last 'apt-get update' found.",
             updates,
         ),
+        Route::get(
+            "/nodes/{node}/apt/versions",
+            "List the installed packages that matter to a node.",
+            versions,
+        ),
+        Route::get("/nodes/{node}/apt/repositories", "List the enabled package repositories.", repositories),
         Route::get("/nodes/{node}/report", "Get the node's support report.", report),
     ]
 }
@@ -146,6 +153,37 @@ async fn updates(c: Context) -> Result<Value> {
         }))
     };
     Ok(response.get_ref().updates.iter().map(entry).collect())
+}
+
+async fn versions(c: Context) -> Result<Value> {
+    let response =
+        client(&c).list_package_versions(deadline(api::ListPackageVersionsRequest {}, SLOW)).await?;
+    // Clients read the installed version from `OldVersion`.
+    let entry = |one: &api::InstalledPackage| {
+        json!({
+            "Package": one.package, "Version": one.version, "OldVersion": one.version, "CurrentState": "Installed",
+            "Arch": one.architecture, "Origin": "unknown", "Title": one.title, "Description": one.title,
+            "Section": one.section, "Priority": one.priority,
+        })
+    };
+    Ok(response.get_ref().packages.iter().map(entry).collect())
+}
+
+async fn repositories(c: Context) -> Result<Value> {
+    let response =
+        client(&c).list_package_repositories(deadline(api::ListPackageRepositoriesRequest {}, SLOW)).await?;
+    let file_type = |path: &str| if path.ends_with(".sources") { "sources" } else { "list" };
+    let mut files = BTreeMap::<&str, Vec<Value>>::new();
+    for one in &response.get_ref().repositories {
+        files.entry(&one.file).or_default().push(json!({
+            "Types": [one.r#type], "URIs": [one.uri], "Suites": [one.suite], "Components": one.components,
+            "FileType": file_type(&one.file), "Enabled": 1,
+        }));
+    }
+    let file = |(path, repositories)| json!({ "path": path, "file-type": file_type(path), "repositories": repositories });
+    let files: Value = files.into_iter().map(file).collect();
+    let digest = data_encoding::HEXLOWER.encode(&Sha256::digest(files.to_string()));
+    Ok(json!({ "files": files, "errors": [], "infos": [], "standard-repos": [], "digest": digest }))
 }
 
 async fn report(c: Context) -> Result<Value> {

@@ -22,9 +22,6 @@ const COMMANDS: [(&str, &str, &str); 5] = [
     ("kernel.txt", "coreutils", "uname --all"),
 ];
 const FILES: [&str; 4] = ["/etc/os-release", "/proc/uptime", "/proc/loadavg", "/proc/meminfo"];
-/// Prefixes of the packages whose versions are listed.
-const PACKAGES: &str =
-    "quorate qemu lxc linux-image systemd lvm2 zfs ceph nftables ovmf swtpm smartmontools chrony";
 const LOG_ENTRIES: u32 = 10_000;
 
 pub(super) fn sources(root: &Root) -> Vec<Source<'_>> {
@@ -62,12 +59,7 @@ async fn read(path: PathBuf) -> Result<String> {
 }
 
 async fn packages() -> Result<String> {
-    let format = "--showformat=${Package} ${Version} ${db:Status-Status}\n";
-    let all = Program::new("dpkg-query", "dpkg").args(["--show", format]).run().await?;
-    Ok(all
-        .split_inclusive('\n')
-        .filter(|line| PACKAGES.split(' ').any(|name| line.starts_with(name)))
-        .collect())
+    crate::packages::query_relevant("${Package} ${Version} ${db:Status-Status}\n").await
 }
 
 /// The version of each installed package that matters to a node.
@@ -75,9 +67,8 @@ async fn packages() -> Result<String> {
 /// # Errors
 /// A message, if dpkg cannot be queried.
 pub async fn installed_packages() -> std::result::Result<BTreeMap<String, String>, String> {
-    let listed = packages().await.map_err(|error| error.to_string())?;
-    let installed = listed.lines().filter_map(|line| line.strip_suffix(" installed")?.split_once(' '));
-    Ok(installed.map(|(name, version)| (name.to_owned(), version.to_owned())).collect())
+    let installed = crate::packages::installed().await.map_err(|error| error.to_string())?;
+    Ok(installed.into_iter().map(|one| (one.package, one.version)).collect())
 }
 
 async fn services(root: &Root) -> Result<String> {

@@ -2,7 +2,8 @@
 
 use quorate_client::Contention;
 use quorate_formats::{
-    datacenter,
+    datacenter::{self, DatacenterConfig},
+    guest::tags::Policy,
     paths::DATACENTER_CFG,
     settings::DATACENTER,
     syntax::{
@@ -65,6 +66,7 @@ async fn get(c: Context) -> Result<Value> {
         let parts = Value::Object(parts.collect());
         options[key] = parts;
     }
+    options["allowed-tags"] = Policy::of(&DatacenterConfig::parse(&text)).listed().collect();
     Ok(options)
 }
 

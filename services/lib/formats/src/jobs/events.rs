@@ -7,7 +7,8 @@ use jiff::{
     civil::{Date, DateTime},
     tz::{AmbiguousOffset, TimeZone},
 };
-use quorate_formats::jobs::calendar::{CalendarEvent, YEARS};
+
+use super::calendar::{CalendarEvent, YEARS};
 
 /// The first time of `event` after `time`; `None` if it has no more.
 #[must_use]
