@@ -10,6 +10,7 @@ use std::{
 };
 
 use quorate_daemon::status::code_name;
+use quorate_rest::{Call, Verb};
 use quorate_types::Reason;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -364,6 +365,21 @@ pub(crate) struct Report {
 }
 
 impl Report {
+    /// Adds the words that Proxmox VE has for this failure of `command` on `node`, because its scripts search for them.
+    pub(crate) fn add_known_text(&mut self, status: &Status, command: &str, node: &str) {
+        let verb = match command {
+            "qm start" | "pct start" => Verb::Start,
+            "qm destroy" | "pct destroy" => Verb::Destroy,
+            "ha-manager remove" => Verb::Delete,
+            _ => Verb::Other,
+        };
+        let call = Call { node, is_container: command.starts_with("pct "), verb };
+        let text = call.known_text(&status.clone().into(), |_| None);
+        if let Some(text) = text.filter(|text| !self.message.contains(text)) {
+            self.details.insert(0, text);
+        }
+    }
+
     /// What a daemon said.
     fn of_status(status: &Status) -> Self {
         let details = status.get_error_details();
@@ -455,6 +471,24 @@ mod tests {
             metadata.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let details = ErrorDetails::with_error_info("NOT_QUORATE", "quorate", metadata);
         Status::with_error_details(Code::FailedPrecondition, "no quorum, the tree is read-only", details)
+    }
+
+    #[test]
+    fn an_error_also_has_the_words_that_scripts_for_proxmox_ve_search_for() {
+        let details = |reason, command| {
+            let status =
+                quorate_daemon::status::error(Code::NotFound, reason, "guest 100", [("vmid", "100")]);
+            let mut report = Report::of_status(&status);
+            report.add_known_text(&status, command, "hp1");
+            report.details
+        };
+        assert_eq!(
+            details(Reason::GuestUnknown, "pct status"),
+            ["Configuration file 'nodes/hp1/lxc/100.conf' does not exist"]
+        );
+        assert_eq!(details(Reason::GuestRunning, "qm start"), ["VM 100 already running"]);
+        assert_eq!(details(Reason::GuestRunning, "qm destroy"), ["VM 100 is running - destroy failed"]);
+        assert!(details(Reason::GuestRunning, "qm template").is_empty());
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use quorate_types::NodeName;
 
-use crate::{output::Format, time::parse_duration};
+use crate::{output::OutputOptions, time::parse_duration};
 
 /// Time for an answer when nothing else is asked for.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,23 +19,19 @@ pub(crate) struct Global {
     /// Run the command on another cluster node, through this node's gateway
     #[arg(long, global = true, value_name = "NODE")]
     pub(crate) at: Option<NodeName>,
-    /// Output format
-    #[arg(
-        short = 'o',
-        long = "output-format",
-        alias = "output",
-        global = true,
-        value_enum,
-        default_value_t,
-        value_name = "FORMAT"
-    )]
-    pub(crate) output: Format,
+    #[command(flatten)]
+    pub(crate) output: OutputOptions,
     /// Maximum time to wait for a response, such as 500ms, 10s or 2m [default: 10s; add: 2m; cfg watch: none]
     #[arg(long, global = true, value_parser = parse_duration, value_name = "DURATION")]
     pub(crate) timeout: Option<Duration>,
 }
 
 impl Global {
+    /// For a program that has none of these options but the root.
+    pub(crate) fn local(root: PathBuf) -> Self {
+        Self { root, at: None, output: OutputOptions::default(), timeout: None }
+    }
+
     /// The time for an answer.
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(TIMEOUT)

@@ -13,7 +13,7 @@
 //! - `client.rs`: the channels to the gateway and configd, deadlines, the runtime and the trace
 //! - `procedure.rs`: follows a procedure that runs in clusterd
 //! - `task.rs`: follows the log of a task
-//! - `output.rs`: text or JSON on standard output; a closed pipe is not an error
+//! - `output.rs`: the output options, formats and tables of all tools; a closed pipe is not an error
 //! - `error.rs`, `exit.rs`: errors as `error[REASON]: message`, and exit statuses
 //! - `time.rs`, `number.rs`: parsing and formatting of times, durations and numbers
 //! - `input.rs`: reads the files that a command sends

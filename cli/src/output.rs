@@ -1,19 +1,28 @@
-//! Standard output: text for people and old parsers, JSON for programs.
+//! Standard output: the output options of all programs, and their formats.
 //!
 //! `println!` panics when the reader of a pipe is gone; everything here reports it as an error instead, and
 //! [`crate::error`] treats a broken pipe as success.
 //!
 //! Text may come from any user or guest, so control characters are escaped here. Only [`Output::raw`] passes them to a terminal.
 
+mod table;
+mod yaml;
+
 use std::{
     borrow::Cow,
     fmt,
     io::{self, IsTerminal as _, Write},
+    sync::OnceLock,
 };
 
 use serde::Serialize;
+use serde_json::Value;
 
-use crate::error::{Error, Report};
+pub(crate) use self::table::{bordered, columns, header, table_of, tabulate};
+use crate::{
+    args::BooleanArg as _,
+    error::{Error, Report},
+};
 
 /// What the answer should look like.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -21,8 +30,67 @@ pub(crate) enum Format {
     /// Human-readable text, compatible with parsers of the original tool's output
     #[default]
     Text,
-    /// One JSON document; streaming commands print one document per line
+    /// JSON on one line; commands that report progress print one document per line
     Json,
+    /// Indented JSON
+    JsonPretty,
+    /// YAML
+    Yaml,
+}
+
+/// The output options of every program. Source: "Output format options" in the Proxmox VE Administration Guide.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(crate) struct OutputOptions {
+    /// Output format
+    #[arg(
+        id = "output",
+        short = 'o',
+        long = "output-format",
+        alias = "output",
+        global = true,
+        value_enum,
+        default_value_t,
+        value_name = "FORMAT"
+    )]
+    pub(crate) format: Format,
+    /// Omit the borders of tables
+    #[arg(long, global = true)]
+    noborder: bool,
+    /// Omit the headers of tables
+    #[arg(long, global = true)]
+    noheader: bool,
+    /// With 0, tables with borders show times as Unix seconds
+    #[arg(long, global = true, boolean())]
+    human_readable: Option<bool>,
+    /// Print only warnings and errors, unless a format other than text is chosen
+    #[arg(long, global = true)]
+    pub(crate) quiet: bool,
+}
+
+/// The options of this process. The functions that lay out a table read them here, so that no command has to pass them on.
+static ACTIVE: OnceLock<OutputOptions> = OnceLock::new();
+
+impl OutputOptions {
+    /// Their long names.
+    pub(crate) const NAMES: [&str; 5] = ["human-readable", "noborder", "noheader", "output-format", "quiet"];
+
+    /// Applies the options to this process, and returns its output.
+    pub(crate) fn activate(self, out: &mut dyn Write) -> Output<'_> {
+        Output::new(ACTIVE.get_or_init(|| self).format, out)
+    }
+
+    fn active() -> Self {
+        ACTIVE.get().copied().unwrap_or_default()
+    }
+}
+
+/// A time for a cell of a [`bordered`] table.
+pub(crate) fn time_cell(time: Option<prost_types::Timestamp>) -> String {
+    match OutputOptions::active().human_readable {
+        Some(false) => time.map(|time| time.seconds.to_string()),
+        _ => crate::time::timestamp(time.as_ref()).map(crate::time::local),
+    }
+    .unwrap_or_default()
 }
 
 /// Writes answers to a stream in the format that was asked for.
@@ -37,12 +105,12 @@ impl<'a> Output<'a> {
         Self { format, out }
     }
 
-    /// Whether JSON was asked for.
+    /// Whether the JSON document is printed instead of text, in any of its formats.
     pub(crate) fn is_json(&self) -> bool {
-        self.format == Format::Json
+        self.format != Format::Text
     }
 
-    /// Prints an answer: the text, or the document, pretty.
+    /// Prints an answer: the text, or the document.
     ///
     /// # Errors
     /// When the stream refuses.
@@ -51,10 +119,24 @@ impl<'a> Output<'a> {
         document: &impl Serialize,
         text: impl FnOnce() -> String,
     ) -> Result<(), Error> {
-        match self.format {
-            Format::Text => self.raw(printable_lines(&text()).as_bytes()),
-            Format::Json => self.json(serde_json::to_string_pretty(document)),
-        }
+        let json = |json: serde_json::Result<String>| json.map(|json| format!("{}\n", printable_json(&json)));
+        let printed = match self.format {
+            Format::Text if OutputOptions::active().quiet => return Ok(()),
+            Format::Text => Ok(printable_lines(&text()).into_owned()),
+            Format::Json => json(serde_json::to_string(document)),
+            Format::JsonPretty => json(serde_json::to_string_pretty(document)),
+            Format::Yaml => serde_json::to_value(document).map(|value| yaml::document(&value)),
+        };
+        self.raw(printed.map_err(io::Error::from)?.as_bytes())
+    }
+
+    /// Prints objects. Their text is a [`bordered`] table with the columns that `keys` names, separated by spaces.
+    ///
+    /// # Errors
+    /// When the stream refuses.
+    pub(crate) fn list(&mut self, keys: &str, objects: impl IntoIterator<Item = Value>) -> Result<(), Error> {
+        let objects = Vec::from_iter(objects);
+        self.answer(&objects, || table::of_objects(&keys.split(' ').collect::<Vec<_>>(), &objects))
     }
 
     /// Prints the answer of a command that has nothing to report: no text, or an empty JSON object.
@@ -65,7 +147,7 @@ impl<'a> Output<'a> {
         self.answer(&serde_json::json!({}), String::new)
     }
 
-    /// Prints one element of a stream on one line, at once.
+    /// Prints one element of a stream at once; its text is one line.
     ///
     /// # Errors
     /// When the stream refuses.
@@ -74,14 +156,7 @@ impl<'a> Output<'a> {
         document: &impl Serialize,
         text: impl FnOnce() -> String,
     ) -> Result<(), Error> {
-        match self.format {
-            Format::Text => self.raw(format!("{}\n", printable_lines(&text())).as_bytes()),
-            Format::Json => self.json(serde_json::to_string(document)),
-        }
-    }
-
-    fn json(&mut self, json: serde_json::Result<String>) -> Result<(), Error> {
-        self.raw(format!("{}\n", printable_json(&json.map_err(io::Error::from)?)).as_bytes())
+        self.answer(document, || text() + "\n")
     }
 
     /// Prints the content of a file: as it is, unless standard output is a terminal.
@@ -162,7 +237,7 @@ pub(crate) fn printable_lines(text: &str) -> Cow<'_, str> {
 }
 
 /// The same JSON without DEL and the C1 controls, which its strings may contain unescaped.
-pub(crate) fn printable_json(json: &str) -> Cow<'_, str> {
+fn printable_json(json: &str) -> Cow<'_, str> {
     replace_controls(json, |letter, _| (letter != '\n').then(|| format!("\\u{:04x}", u32::from(letter))))
 }
 
@@ -178,28 +253,6 @@ fn replace_controls(text: &str, escape: fn(char, &str) -> Option<String>) -> Cow
     if copied == 0 { Cow::Borrowed(text) } else { Cow::Owned(shown + &text[copied..]) }
 }
 
-/// Lays rows out in [`columns`] below a header.
-pub(crate) fn tabulate(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
-    let header = header.iter().map(|title| (*title).to_owned()).collect();
-    columns(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
-}
-
-/// Lays rows out in columns: left-aligned, two spaces between, nothing behind the last.
-pub(crate) fn columns(rows: &[Vec<String>]) -> String {
-    let count = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width =
-        |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
-    let widths: Vec<usize> = (0..count).map(|column| width(column).unwrap_or(0)).collect();
-    let mut text = String::new();
-    for row in rows {
-        let cells: Vec<String> =
-            row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
-        text.push_str(cells.join("  ").trim_end());
-        text.push('\n');
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -211,10 +264,12 @@ mod tests {
     }
 
     #[test]
-    fn text_is_printed_as_it_stands_and_json_pretty() {
+    fn json_is_one_line_unless_it_is_to_be_pretty() {
         let answer = |out: &mut Output<'_>| out.answer(&[1], || "one\n".to_owned());
         assert_eq!(printed(Format::Text, answer), "one\n");
-        assert_eq!(printed(Format::Json, answer), "[\n  1\n]\n");
+        assert_eq!(printed(Format::Json, answer), "[1]\n");
+        assert_eq!(printed(Format::JsonPretty, answer), "[\n  1\n]\n");
+        assert_eq!(printed(Format::Yaml, answer), "---\n- 1\n");
     }
 
     #[test]
@@ -239,11 +294,5 @@ mod tests {
         assert!(!json.trim_end().contains(char::is_control), "{json:?}");
         assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
         assert_eq!(printed(Format::Text, |out| out.raw(text.as_bytes())), text);
-    }
-
-    #[test]
-    fn columns_are_as_wide_as_their_widest_cell() {
-        let rows = [["ID", "EXPIRES"], ["abcdef", "never"]].map(|row| row.map(str::to_owned).to_vec());
-        assert_eq!(columns(&rows), "ID      EXPIRES\nabcdef  never\n");
     }
 }

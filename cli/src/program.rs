@@ -7,6 +7,7 @@ use std::{
 };
 
 use clap::Parser;
+use quorate_daemon::{NodeConfig, Root};
 
 use crate::{
     args::Options,
@@ -54,7 +55,7 @@ pub(crate) fn main<P: Program>(arguments: impl IntoIterator<Item = OsString>) ->
     };
     let (global, changes, failure) = (program.global().clone(), program.may_change(), program.failure());
     let mut stdout = io::stdout().lock();
-    let mut out = Output::new(global.output, &mut stdout);
+    let mut out = global.output.activate(&mut stdout);
     let result = program.run_locally(&mut out).unwrap_or_else(|| {
         client::block_on(&global, &name, async |client| program.call(client, &mut out).await)
     });
@@ -63,7 +64,17 @@ pub(crate) fn main<P: Program>(arguments: impl IntoIterator<Item = OsString>) ->
         Err(Error::Reported(exit)) => exit.into(),
         Err(error) if error.is_broken_pipe() => Exit::Success.into(),
         Err(error) => {
-            let report = if changes { error.report_of_change() } else { error.report() };
+            let mut report = if changes { error.report_of_change() } else { error.report() };
+            if let Error::Call(status) = &error {
+                let node = || {
+                    global.at.clone().or_else(|| Some(NodeConfig::load(&Root::new(&global.root)).ok()?.name))
+                };
+                report.add_known_text(
+                    status,
+                    &name,
+                    &node().map(|node| node.to_string()).unwrap_or_default(),
+                );
+            }
             let _ = writeln!(io::stderr().lock(), "{report}");
             failure.into()
         }

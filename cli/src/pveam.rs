@@ -119,7 +119,10 @@ async fn list(storage: String, client: &Client, out: &mut Output<'_>) -> Result<
         let row = |one: &Template| {
             format!("{:<60} {:.2}MB\n", one.volume_id, one.file_bytes as f64 / f64::from(1 << 20))
         };
-        std::iter::once(format!("{:<60} SIZE\n", "NAME")).chain(templates.iter().map(row)).collect()
+        crate::output::header(format!("{:<60} SIZE\n", "NAME"))
+            .into_iter()
+            .chain(templates.iter().map(row))
+            .collect()
     })
 }
 

@@ -20,7 +20,7 @@ use crate::{
     client::Client,
     error::Error,
     global::Global,
-    output::{Format, Output, note, remark, warn},
+    output::{Output, note, remark, warn},
 };
 
 /// Back up VMs and containers, including running ones.
@@ -65,9 +65,6 @@ pub(super) struct Cli {
     /// Write the archive of one guest to standard output; --timeout limits a stall of its reader [default: 5m]
     #[arg(long, conflicts_with_all = ["exclude", "pool"])]
     stdout: bool,
-    /// Print only warnings and errors
-    #[arg(long)]
-    quiet: bool,
     #[command(flatten)]
     options: Options,
     #[command(flatten)]
@@ -127,7 +124,7 @@ pub(super) async fn dump(cli: Cli, client: &Client, out: &mut Output<'_>) -> Res
             if cli.stdout || !is_node(client, node).await? {
                 return Err(Error::invalid(problem));
             }
-            if !cli.quiet {
+            if !cli.global.output.quiet {
                 note(&problem);
             }
             return Ok(());
@@ -141,10 +138,12 @@ pub(super) async fn dump(cli: Cli, client: &Client, out: &mut Output<'_>) -> Res
         for entry in settings.iter().filter(|entry| STORAGE_KEYS.contains(&entry.key.as_str())) {
             warn(format!("--{} is ignored: --stdout stores and prunes nothing", entry.key));
         }
-        stream::dump(client, api::DumpGuestRequest { vmid, settings, ..Default::default() }, cli.quiet)
-            .await?;
-    } else if cli.quiet && !out.is_json() {
-        run(&vmids, &settings, client, &mut Output::new(Format::Text, &mut std::io::sink())).await?;
+        stream::dump(
+            client,
+            api::DumpGuestRequest { vmid, settings, ..Default::default() },
+            cli.global.output.quiet,
+        )
+        .await?;
     } else {
         run(&vmids, &settings, client, out).await?;
     }
@@ -172,7 +171,7 @@ async fn select(cli: &Cli, client: &Client) -> Result<Vec<u32>, Error> {
     }
     // A second backup of a guest would displace an older archive.
     vmids.retain(|vmid| skipped.insert(*vmid));
-    if vmids.is_empty() && !cli.quiet {
+    if vmids.is_empty() && !cli.global.output.quiet {
         note("no guest of this node is selected");
     }
     Ok(vmids)

@@ -37,7 +37,7 @@ pub(super) struct Cli {
     /// Generate new MAC addresses and IDs, or with 0 keep them [default: new ones if another guest has them]
     #[arg(long, boolean())]
     unique: Option<bool>,
-    /// Overwrite an existing stopped VM on this node
+    /// Overwrite an existing stopped VM; for one on another node, add --at NODE
     #[arg(long)]
     force: bool,
     /// Also restore the settings that give access to the host, such as args and hookscript; only for root on a node

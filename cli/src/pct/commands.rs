@@ -78,7 +78,7 @@ fn table(containers: &[list::GuestSummary]) -> String {
         format!("{}\n", line.trim_end())
     };
     let rows = containers.iter().map(|one| line(&one.vmid.to_string(), &one.status, &one.lock, &one.name));
-    std::iter::once(line("VMID", "Status", "Lock", "Name")).chain(rows).collect()
+    crate::output::header(line("VMID", "Status", "Lock", "Name")).into_iter().chain(rows).collect()
 }
 
 pub(super) async fn migrate(args: MigrateArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {

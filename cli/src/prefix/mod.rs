@@ -19,6 +19,7 @@ use clap::{Arg, Command, error::ErrorKind};
 
 use self::manual::{Form, Gap, Manual};
 pub(crate) use self::walk::expand;
+use crate::output::OutputOptions;
 
 const MANUALS: &[Manual] = &[proxmox::MANUAL, guests::MANUAL, storage::MANUAL, archive::MANUAL];
 
@@ -119,6 +120,14 @@ fn option(path: &str, text: &str) -> Result<Option<String>, clap::Error> {
     }
 }
 
+/// The output option that `text` abbreviates. Every command has them, so its own names take precedence.
+fn output_option(text: &str) -> Option<String> {
+    let (written, attached) = split(text);
+    let mut found = OutputOptions::NAMES.into_iter().filter(|name| name.starts_with(&comparable(written)));
+    let name = found.next().filter(|_| written.len() > 1 && found.next().is_none())?;
+    Some(format!("--{name}{attached}"))
+}
+
 fn ambiguous(kind: ErrorKind, what: &str, candidates: &[&str]) -> clap::Error {
     let candidates = candidates.join(", ").replace('#', "N");
     clap::Error::raw(kind, format!("{what} is ambiguous; it could be {candidates}\n"))
@@ -140,6 +149,7 @@ mod tests {
             pct::Cli::command(),
             pvesm::Cli::command(),
             crate::pveum::Cli::command(),
+            crate::pvenode::Cli::command(),
             crate::pveam::Cli::command(),
             crate::pvesr::Cli::command(),
             ha::Cli::command(),
@@ -218,6 +228,10 @@ mod tests {
             ("pvecm q s s -f=0 --n 10.0.0.0/8", "pvecm qdevice setup s --force=0 --network 10.0.0.0/8"),
             ("pvecm create lab -LINK1 a -v 2", "pvecm create lab --link1 a --votes 2"),
             ("qm mig 100 hp2 -o -o json", "qm migrate 100 hp2 --online -o json"),
+            (
+                "pvenode t li -err --outp yaml --noh",
+                "pvenode task list --errors --output-format yaml --noheader",
+            ),
             ("qm shu 100 -f", "qm shutdown 100 --forceStop"),
             (
                 "qm cr 100 -mem 512 -start -args -cor --cor=2",

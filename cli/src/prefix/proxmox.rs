@@ -1,4 +1,4 @@
-//! The documented commands and options of `pvecm`, `ha-manager`, `pveum` and `pve-firewall`.
+//! The documented commands and options of `pvecm`, `ha-manager`, `pveum`, `pvenode` and `pve-firewall`.
 
 use super::manual::Manual;
 
@@ -21,10 +21,19 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
     ("pveum acl", "delete list modify"),
     ("pveum group", "add delete list modify"),
     ("pveum pool", "add delete list modify"),
+    ("pveum realm", "add delete list modify sync"),
     ("pveum role", "add delete list modify"),
     ("pveum user", "add delete list modify permissions tfa token"),
     ("pveum user tfa", "delete list unlock"),
     ("pveum user token", "add delete list modify permissions"),
+    ("pvenode", "acme cert config help migrateall startall stopall task wakeonlan"),
+    ("pvenode acme", "account cert plugin"),
+    ("pvenode acme account", "deactivate info list register update"),
+    ("pvenode acme cert", "order renew revoke"),
+    ("pvenode acme plugin", "add config list remove set"),
+    ("pvenode cert", "delete info set"),
+    ("pvenode config", "get set"),
+    ("pvenode task", "list log status"),
     ("pve-firewall", "compile help localnet restart simulate start status stop"),
 ];
 
@@ -46,6 +55,7 @@ const OPTIONS: &[(&str, &str)] = &[
     ("ha-manager status", "verbose"),
     ("pve-firewall simulate", "dest dport from protocol source sport to verbose"),
     ("pve-firewall start", "debug"),
+    ("pvenode task list", "errors limit since source start statusfilter typefilter until userfilter vmid"),
     ("pveum acl delete", ACL_KEYS),
     ("pveum acl modify", ACL_KEYS),
     ("pveum acldel", ACL_KEYS),
@@ -57,6 +67,7 @@ const OPTIONS: &[(&str, &str)] = &[
     ("pveum rolemod", "append privs"),
     ("pveum user add", USER_KEYS),
     ("pveum user add", "password"),
+    ("pveum user list", "enabled full"),
     ("pveum user modify", USER_KEYS),
     ("pveum user modify", "append"),
     ("pveum user token add", "comment expire privsep"),

@@ -9,8 +9,8 @@ use quorate_formats::{
 };
 
 use super::{
-    Form, Gap, definition, gap, is_written_in_full, names, option, options, split, subcommand, subcommands,
-    takes_next,
+    Form, Gap, definition, gap, is_written_in_full, names, option, options, output_option, split, subcommand,
+    subcommands, takes_next,
 };
 use crate::args::is_option;
 
@@ -117,7 +117,11 @@ impl Walk<'_> {
         let text = argument.to_str().unwrap_or_default();
         let is_ours = !self.among_keys
             && is_written_in_full(self.command, text, self.rest.front().map(OsString::as_os_str));
-        let full = if is_ours { None } else { option(&self.path, text)? };
+        let full = if is_ours {
+            None
+        } else {
+            option(&self.path, text)?.or_else(|| output_option(text).filter(|_| !self.among_keys))
+        };
         let text = full.as_deref().unwrap_or(text);
         if let Some((gap, form)) = gap(&self.path, text).filter(|_| !is_ours) {
             return self.skip(gap, form, text);

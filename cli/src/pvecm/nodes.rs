@@ -78,10 +78,11 @@ fn text(members: &[Member], device: Option<&DeviceBlock>) -> String {
 pub(super) fn table(members: &[Member], device: Option<&DeviceBlock>, columns: Columns) -> String {
     let column =
         |text: &str| if device.is_some() || columns.qdevice { format!("{text:>10} ") } else { String::new() };
-    let mut text = format!(
+    let mut text = crate::output::header(format!(
         "Membership information\n----------------------\n    Nodeid      Votes {}Name\n",
         column("Qdevice")
-    );
+    ))
+    .unwrap_or_default();
     for Member { node_id, name, address, votes, local, qdevice, .. } in members {
         let local = if *local { " (local)" } else { "" };
         let name = if name.is_empty() || (columns.addresses && !address.is_empty()) { address } else { name };

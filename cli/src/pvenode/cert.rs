@@ -10,8 +10,7 @@ use crate::{
     client::Client,
     error::Error,
     input,
-    output::{Output, note, printable, warn},
-    time::{local, timestamp},
+    output::{Output, note, table_of, time_cell, warn},
 };
 
 /// Bytes that are read of a file: more than clusterd accepts.
@@ -62,7 +61,7 @@ impl Action {
                     service.list_certificates(client.request(api::ListCertificatesRequest {})).await;
                 let all = response?.into_inner().certificates;
                 let documents: Vec<_> = all.iter().map(document).collect();
-                out.answer(&documents, || all.iter().map(text).collect::<Vec<_>>().join("\n"))
+                out.answer(&documents, || all.iter().map(text).collect())
             }
             Self::Set { certificates, key, force, target } => {
                 let certificates = read(&certificates)?;
@@ -117,23 +116,9 @@ fn document(it: &api::Certificate) -> Value {
 }
 
 fn text(it: &api::Certificate) -> String {
-    let [from, until] =
-        [it.not_before, it.not_after].map(|time| timestamp(time.as_ref()).map(local).unwrap_or_default());
-    let key = match it.public_key_bits {
-        0 => it.public_key_type.clone(),
-        bits => format!("{}, {bits} bits", it.public_key_type),
-    };
-    let rows = [
-        ("subject", &it.subject),
-        ("names", &it.names.join(", ")),
-        ("issuer", &it.issuer),
-        ("valid from", &from),
-        ("valid until", &until),
-        ("key", &key),
-        ("fingerprint", &it.fingerprint),
-        ("problem", &it.problem),
-    ];
-    let rows = rows.iter().filter(|(_, value)| !value.is_empty());
-    let lines: Vec<_> = rows.map(|(label, value)| format!("  {label:<12} {}\n", printable(value))).collect();
-    format!("{}\n{}", it.filename, lines.concat())
+    let mut shown = document(it);
+    shown["pem"] = Value::Null;
+    shown["notbefore"] = time_cell(it.not_before).into();
+    shown["notafter"] = time_cell(it.not_after).into();
+    table_of(&shown)
 }

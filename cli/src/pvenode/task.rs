@@ -10,9 +10,8 @@ use tonic::Code;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, printable, tabulate, warn},
+    output::{Output, bordered, printable, table_of, time_cell, warn},
     task::{tasks, watch},
-    time::{local, timestamp},
 };
 
 #[derive(Debug, Subcommand)]
@@ -104,15 +103,7 @@ impl Action {
                 let response = tasks(client).get_task(client.request(api::GetTaskRequest { upid })).await;
                 let task = response?.into_inner().task.unwrap_or_default();
                 let document = status(&task);
-                out.answer(&document, || {
-                    let line = |(key, value): (&String, &Value)| {
-                        format!(
-                            "{key}: {}\n",
-                            printable(&value.as_str().map_or_else(|| value.to_string(), str::to_owned))
-                        )
-                    };
-                    document.as_object().into_iter().flatten().map(line).collect()
-                })
+                out.answer(&document, || table_of(&document))
             }
             Self::Log { upid, start, follow: true } => follow(client, upid, start, out).await,
             Self::Log { upid, start, follow: false } => {
@@ -223,16 +214,14 @@ impl List {
         }
         let all: Vec<api::Task> = all.into_iter().take(wanted as usize).skip(self.start as usize).collect();
         out.answer(&all.iter().map(listed).collect::<Vec<_>>(), || {
-            let time =
-                |time: Option<Timestamp>| timestamp(time.as_ref()).map_or_else(|| "-".to_owned(), local);
             let row = |task: &api::Task| {
-                let (start, end) = (time(task.start_time), time(task.end_time));
+                let (start, end) = (time_cell(task.start_time), time_cell(task.end_time));
                 let cells =
                     [task.upid.as_str(), &task.r#type, &task.id, &task.user, &start, &end, result(task)];
                 cells.map(|cell| printable(cell).into_owned()).to_vec()
             };
-            let header = ["UPID", "TYPE", "ID", "USER", "START", "END", "STATUS"];
-            tabulate(&header, all.iter().map(row))
+            let header = ["UPID", "Type", "ID", "User", "Starttime", "Endtime", "Status"];
+            bordered(&header, all.iter().map(row))
         })
     }
 }

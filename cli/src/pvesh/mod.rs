@@ -2,7 +2,6 @@
 
 mod arguments;
 mod browse;
-mod print;
 mod request;
 
 use std::{
@@ -14,14 +13,21 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use quorate_rest::Method;
+use serde_json::Value;
 
-use self::{arguments::Parameters, print::Format};
-use crate::{client, exit::Exit, global::Global, output, usage};
+use self::arguments::Parameters;
+use crate::{
+    client,
+    exit::Exit,
+    global::Global,
+    output::{self, OutputOptions, table_of},
+    usage,
+};
 
 /// Call the REST API of this node as root.
 ///
 /// PATH is a path of the API without /api2/json. Parameters follow it as --KEY VALUE, -KEY VALUE or --KEY=VALUE. A call that
-/// starts a task waits for it, and Ctrl-C cancels the task.
+/// starts a task waits for it, and Ctrl-C cancels the task. Only the text format includes its log.
 #[derive(Debug, Parser)]
 #[command(
     name = "pvesh",
@@ -41,15 +47,8 @@ pub(crate) struct Cli {
     /// Root directory of the node
     #[arg(long, global = true, env = "QUORATE_ROOT", default_value = "/", value_name = "DIR")]
     root: PathBuf,
-    /// Output format; only text includes the log of a task
-    #[arg(short, long, global = true, value_enum, default_value_t, value_name = "FORMAT")]
-    output_format: Format,
-    /// Omit the header of a table
-    #[arg(long, global = true)]
-    noheader: bool,
-    /// Accepted for compatibility; tables have no borders
-    #[arg(long, global = true)]
-    noborder: bool,
+    #[command(flatten)]
+    output: OutputOptions,
     #[command(subcommand)]
     command: Command,
 }
@@ -96,38 +95,38 @@ pub(crate) fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return usage::print(&error).into(),
     };
-    let global = Global { root: cli.root.clone(), at: None, output: output::Format::Text, timeout: None };
-    let result = client::block_on(&global, "pvesh", async |client| Ok(run(&cli, client, parameters).await));
-    let escape =
-        if cli.output_format == Format::Text { output::printable_lines } else { output::printable_json };
-    match result {
-        Err(error) => fail(&error.report()),
-        Ok(Err(error)) => fail(&error),
-        Ok(Ok(text)) => match io::stdout().lock().write_all(escape(&text).as_bytes()) {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => fail(&error),
-            _ => Exit::Success.into(),
-        },
+    let result = client::block_on(&Global::local(cli.root.clone()), "pvesh", async |client| {
+        Ok(run(&cli, client, parameters).await)
+    });
+    let printed = match result {
+        Err(error) => Err(error),
+        Ok(Err(error)) => return fail(&error),
+        Ok(Ok(data)) => cli.output.activate(&mut io::stdout().lock()).answer(&data, || match &data {
+            Value::String(text) if matches!(cli.command, Command::Usage { .. }) => text.clone(),
+            data => table_of(data),
+        }),
+    };
+    match printed {
+        Err(error) if !error.is_broken_pipe() => fail(&error.report()),
+        _ => Exit::Success.into(),
     }
 }
 
-/// The text to print.
-async fn run(cli: &Cli, client: &client::Client, parameters: Parameters) -> quorate_rest::Result<String> {
+/// The result to print.
+async fn run(cli: &Cli, client: &client::Client, parameters: Parameters) -> quorate_rest::Result<Value> {
     let (method, target) = match &cli.command {
         Command::Get(target) => (Method::GET, target),
         Command::Create(target) => (Method::POST, target),
         Command::Set(target) => (Method::PUT, target),
         Command::Delete(target) => (Method::DELETE, target),
-        Command::Ls(target) => {
-            let names = browse::children(client, &target.path, parameters).await?;
-            return Ok(print::render(&names, cli.output_format, !cli.noheader));
-        }
-        Command::Usage { target, verbose } => return browse::usage(&target.path, *verbose),
+        Command::Ls(target) => return browse::children(client, &target.path, parameters).await,
+        Command::Usage { target, verbose } => return browse::usage(&target.path, *verbose).map(Value::from),
     };
-    let shows_log = cli.output_format == Format::Text;
-    let data = request::send(client, &method, &target.path, parameters, shows_log).await?;
-    Ok(print::render(&data, cli.output_format, !cli.noheader))
+    let shows_log = cli.output.format == output::Format::Text && !cli.output.quiet;
+    request::send(client, &method, &target.path, parameters, shows_log).await
 }
 
+/// An error of the API begins with its HTTP status instead of a reason, because proxmoxer reads the status from there.
 fn fail(error: &dyn std::fmt::Display) -> ExitCode {
     let mut stderr = io::stderr().lock();
     for line in error.to_string().lines() {

@@ -139,7 +139,7 @@ fn table(contents: &[Content]) -> String {
         let vmid = one.vmid.map(|vmid| vmid.to_string()).unwrap_or_default();
         line([&printable(&one.volume_id), &one.format, &one.content, &one.size_bytes.to_string(), &vmid])
     });
-    line(["Volid", "Format", "Type", "Size", "VMID"]) + &rows.collect::<String>()
+    crate::output::header(line(["Volid", "Format", "Type", "Size", "VMID"])).into_iter().chain(rows).collect()
 }
 
 pub(super) async fn alloc(args: AllocArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {

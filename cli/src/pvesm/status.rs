@@ -147,8 +147,17 @@ fn table(rows: &[Row], with_nodes: bool) -> String {
             "{node}{name:<names$} {kind:>10} {status:>10} {total:>15} {used:>15} {free:>15} {percent:>8}\n"
         )
     };
-    let mut text =
-        line(["Node", "Name", "Type", "Status", "Total (KiB)", "Used (KiB)", "Available (KiB)", "%"]);
+    let mut text = crate::output::header(line([
+        "Node",
+        "Name",
+        "Type",
+        "Status",
+        "Total (KiB)",
+        "Used (KiB)",
+        "Available (KiB)",
+        "%",
+    ]))
+    .unwrap_or_default();
     for row in rows {
         let [total, used, free] =
             [row.total_bytes, row.used_bytes, row.free_bytes].map(|bytes| (bytes >> 10).to_string());

@@ -6,11 +6,11 @@ use clap::{Args, Subcommand, builder::BoolishValueParser};
 use quorate_proto::access::v1 as api;
 use serde_json::json;
 
-use super::{items, permissions, table};
+use super::{items, permissions};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, printable, tabulate},
+    output::{Output, bordered, printable},
 };
 
 #[derive(Debug, Subcommand)]
@@ -52,7 +52,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             let rows = permissions(client).list_acl(client.request(api::ListAclRequest::default())).await?.into_inner().entries.into_iter().map(|entry| {
                 json!({ "path": entry.path, "type": entry.r#type, "ugid": entry.subject, "roleid": entry.role, "propagate": u8::from(entry.propagate) })
             });
-            return table::print(out, "path type ugid roleid propagate", rows.collect());
+            return out.list("path roleid type ugid propagate", rows);
         }
     };
     let [roles, users, groups, tokens] =
@@ -93,5 +93,5 @@ pub(super) async fn effective(
             rows.push(vec![printable(path).into_owned(), name.clone(), flag.to_string()]);
         }
     }
-    out.answer(&all, || tabulate(&["PATH", "PRIVILEGE", "PROPAGATE"], rows))
+    out.answer(&all, || bordered(&["path", "privilege", "propagate"], rows))
 }

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use quorate_proto::access::v1 as api;
 use serde_json::json;
 
-use super::{table, users};
+use super::users;
 use crate::{client::Client, error::Error, output::Output};
 
 #[derive(Debug, Subcommand)]
@@ -40,7 +40,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             let response = users(client).list_groups(client.request(api::ListGroupsRequest::default())).await;
             let groups = response?.into_inner().groups.into_iter();
             let rows = groups.map(|group| json!({ "groupid": group.id, "users": group.members.join(","), "comment": group.comment }));
-            table::print(out, "groupid users comment", rows.collect())
+            out.list("groupid comment users", rows)
         }
         Command::Add(Settings { groupid: id, comment }) => {
             let request = api::CreateGroupRequest { id, comment: comment.unwrap_or_default() };

@@ -6,14 +6,12 @@
 //! | `token.rs`, `tfa.rs` | `user token`, `user tfa` |
 //! | `group.rs`, `role.rs`, `pool.rs`, `realm.rs` | `group`, `role`, `pool`, `realm` |
 //! | `acl.rs` | `acl`, and the effective permissions |
-//! | `table.rs` | lists as text or JSON, with the keys of Proxmox VE |
 
 mod acl;
 mod group;
 mod pool;
 mod realm;
 mod role;
-mod table;
 mod tfa;
 mod token;
 mod user;
@@ -162,6 +160,11 @@ fn items(values: &[String]) -> Vec<String> {
     values.iter().flat_map(|value| text::list(value)).map(str::to_owned).collect()
 }
 
+/// Unix seconds; 0 if unset.
+fn seconds(time: Option<prost_types::Timestamp>) -> i64 {
+    time.map_or(0, |time| time.seconds)
+}
+
 fn expiry(seconds: Option<u32>) -> Option<prost_types::Timestamp> {
     seconds.map(|seconds| prost_types::Timestamp { seconds: seconds.into(), nanos: 0 })
 }
@@ -182,6 +185,8 @@ mod tests {
             "pveum aclmod / -user a@pve -role PVEAuditor -propagate 0",
             "pveum acl modify /vms -token a@pve!t -group g --roles A,B",
             "pveum user token add a@pve t --privsep=0 --output-format json",
+            "pveum user list --noborder --noheader 1 -human-readable 0 --quiet 0",
+            "pveum u l --fu --nob 1 --outp json-pretty",
             "pveum user token remove a@pve t",
             "pveum realm add corp -type ldap --base_dn dc=a --verify 0 --password --check-connection 1",
             "pveum realm add sso --type openid --issuer-url https://a --autocreate --default 1",

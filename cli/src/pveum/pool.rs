@@ -5,7 +5,7 @@ use quorate_proto::access::v1 as api;
 use quorate_types::Vmid;
 use serde_json::json;
 
-use super::{items, permissions, table};
+use super::{items, permissions};
 use crate::{client::Client, error::Error, output::Output};
 
 #[derive(Debug, Subcommand)]
@@ -58,7 +58,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             let request = api::ListPoolsRequest { id: poolid.unwrap_or_default(), ..Default::default() };
             let pools = service.list_pools(client.request(request)).await?.into_inner().pools.into_iter();
             let rows = pools.map(|pool| json!({ "poolid": pool.id, "vms": pool.guests, "storage": pool.storages, "comment": pool.comment }));
-            table::print(out, "poolid vms storage comment", rows.collect())
+            out.list("poolid comment vms storage", rows)
         }
         Command::Add { poolid: id, comment } => {
             let request = api::CreatePoolRequest { id, comment: comment.unwrap_or_default() };

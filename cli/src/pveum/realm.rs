@@ -10,7 +10,7 @@ use quorate_proto::access::v1::{
 };
 use serde_json::json;
 
-use super::{RESPONSE_MAX, items, table};
+use super::{RESPONSE_MAX, items};
 use crate::{
     client::Client,
     error::Error,
@@ -150,7 +150,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             let all =
                 TicketServiceClient::new(client.channel()).list_realms(request).await?.into_inner().realms;
             let row = |realm: api::Realm| json!({ "realm": realm.id, "type": realm.r#type, "comment": realm.comment });
-            table::print(out, "realm type comment", all.into_iter().map(row).collect())
+            out.list("realm type comment", all.into_iter().map(row))
         }
         Command::Add { r#type, change: Change { realm: id, check_connection, options } } => {
             let request =

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use quorate_proto::access::v1 as api;
 use serde_json::json;
 
-use super::{items, permissions, table};
+use super::{items, permissions};
 use crate::{client::Client, error::Error, output::Output};
 
 #[derive(Debug, Subcommand)]
@@ -53,7 +53,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             let response = service.list_roles(client.request(api::ListRolesRequest::default())).await;
             let roles = response?.into_inner().roles.into_iter();
             let rows = roles.map(|role| json!({ "roleid": role.id, "special": u8::from(role.built_in), "privs": role.privileges.join(",") }));
-            table::print(out, "roleid special privs", rows.collect())
+            out.list("roleid privs special", rows)
         }
         Command::Add(Add { roleid: id, privs }) => {
             let request = api::CreateRoleRequest { id, privileges: items(&privs) };

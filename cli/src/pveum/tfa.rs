@@ -7,7 +7,7 @@ use quorate_formats::credentials::totp;
 use quorate_proto::access::v1 as api;
 use serde_json::json;
 
-use super::{table, user::Id, users};
+use super::{seconds, user::Id, users};
 use crate::{client::Client, error::Error, output::Output};
 
 #[derive(Debug, Subcommand)]
@@ -98,10 +98,10 @@ async fn list(userid: Option<String>, client: &Client, out: &mut Output<'_>) -> 
             let is_locked = found.locked_until.is_some() || found.totp_locked && factor.r#type == "totp";
             json!({
                 "userid": user, "id": factor.id, "type": factor.r#type, "description": factor.description,
-                "created": table::seconds(factor.created), "enable": u8::from(factor.enabled), "locked": u8::from(is_locked),
+                "created": seconds(factor.created), "enable": u8::from(factor.enabled), "locked": u8::from(is_locked),
                 "keys-left": (factor.r#type == "recovery").then_some(factor.keys_left),
             })
         }));
     }
-    table::print(out, "userid id type enable locked keys-left description", rows)
+    out.list("userid id type enable locked keys-left description", rows)
 }

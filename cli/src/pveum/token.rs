@@ -4,11 +4,11 @@ use clap::{Args, Subcommand, builder::BoolishValueParser};
 use quorate_proto::access::v1 as api;
 use serde_json::{Value, json};
 
-use super::{acl, expiry, table, user, users};
+use super::{acl, expiry, seconds, user, users};
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, columns, note},
+    output::{Output, note, table_of},
 };
 
 #[derive(Debug, Subcommand)]
@@ -67,7 +67,7 @@ impl Settings {
 }
 
 pub(super) fn row(token: &api::Token) -> Value {
-    let (privsep, expire) = (u8::from(token.separate_privileges), table::seconds(token.expires));
+    let (privsep, expire) = (u8::from(token.separate_privileges), seconds(token.expires));
     json!({ "tokenid": token.name, "privsep": privsep, "expire": expire, "comment": token.comment })
 }
 
@@ -76,7 +76,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
         Command::List(id) => {
             let request = api::ListTokensRequest { user: id.userid, ..Default::default() };
             let tokens = users(client).list_tokens(client.request(request)).await?.into_inner().tokens;
-            table::print(out, "tokenid privsep expire comment", tokens.iter().map(row).collect())
+            out.list("tokenid comment expire privsep", tokens.iter().map(row))
         }
         Command::Add(settings) => {
             let (user, name, settings) = settings.split();
@@ -84,9 +84,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             let created = users(client).create_token(request).await?.into_inner();
             let token = created.token.unwrap_or_default();
             let document = json!({ "full-tokenid": token.id, "info": row(&token), "value": created.secret });
-            let lines =
-                ["full-tokenid", "value"].map(|key| vec![key.to_owned(), table::cell(&document[key])]);
-            out.answer(&document, || columns(&lines))?;
+            out.answer(&document, || table_of(&document))?;
             if token.separate_privileges && !out.is_json() {
                 let grant = format!("pveum acl modify PATH --tokens '{}' --roles ROLE", token.id);
                 note(format!("the token has no privileges until you run: {grant}"));

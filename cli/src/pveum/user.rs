@@ -4,7 +4,7 @@ use clap::{Args, Subcommand, builder::BoolishValueParser};
 use quorate_proto::access::v1 as api;
 use serde_json::json;
 
-use super::{acl, expiry, items, table, tfa, token, users};
+use super::{acl, expiry, items, seconds, tfa, token, users};
 use crate::{
     client::Client,
     error::Error,
@@ -167,7 +167,7 @@ async fn list(enabled: Option<bool>, full: bool, client: &Client, out: &mut Outp
     all.retain(|user| enabled.is_none_or(|enabled| user.enabled == enabled));
     let rows = all.iter().map(|user| {
         let mut row = json!({
-            "userid": user.id, "enable": u8::from(user.enabled), "expire": table::seconds(user.expires),
+            "userid": user.id, "enable": u8::from(user.enabled), "expire": seconds(user.expires),
             "firstname": user.first_name, "lastname": user.last_name, "email": user.email, "comment": user.comment,
             "groups": user.groups.join(","), "realm-type": if user.realm_type.is_empty() { user.id.rsplit('@').next() } else { Some(user.realm_type.as_str()) },
         });
@@ -177,11 +177,11 @@ async fn list(enabled: Option<bool>, full: bool, client: &Client, out: &mut Outp
         row
     });
     let keys = if full {
-        "userid enable expire groups tokens email comment"
+        "userid comment email enable expire firstname groups lastname realm-type tokens"
     } else {
-        "userid enable expire groups email comment"
+        "userid comment email enable expire firstname groups lastname realm-type"
     };
-    table::print(out, keys, rows.collect())?;
+    out.list(keys, rows)?;
     for user in all.iter().filter(|user| !user.restriction.is_empty()) {
         warn(printable(&format!("{} cannot log in: {}", user.id, user.restriction)));
     }

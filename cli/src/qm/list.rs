@@ -105,7 +105,7 @@ fn table(guests: &[GuestSummary]) -> String {
         let line = format!("{vmid:>10} {name:<20} {status:<10} {memory:<10} {disk:>12} {pid:<10}");
         format!("{}\n", line.trim_end())
     };
-    std::iter::once(head).chain(rows).map(line).collect()
+    crate::output::header(head).into_iter().chain(rows).map(line).collect()
 }
 
 /// Tells what a guest does.

@@ -219,13 +219,44 @@ class Rest(unittest.TestCase):
 
         self.call("PUT /cluster/options", **{"next-id": "lower=500", "migration": "secure"})
         self.assertEqual(
-            self.call("GET /cluster/options"), {"next-id": {"lower": "500"}, "migration": {"type": "secure"}}
+            self.call("GET /cluster/options"),
+            {"next-id": {"lower": "500"}, "migration": {"type": "secure"}, "allowed-tags": []},
         )
         self.assertEqual(self.call("GET /cluster/nextid"), "500")
         errors = self.send("PUT /cluster/options", migration="tls", description="a\nha: b", delete="color")[1]["errors"]
         self.assertEqual(sorted(errors), ["color", "description", "migration"])
         self.call("PUT /cluster/options", delete="next-id,migration")
-        self.assertEqual(self.call("GET /cluster/options"), {})
+        self.assertEqual(self.call("GET /cluster/options"), {"allowed-tags": []})
+
+    def test_the_options_have_what_the_datacenter_manager_requests(self):
+        self.pvesh("set /cluster/options --registered-tags a --user-tag-access user-allow=list,user-allow-list=a;b")
+        self.addCleanup(self.pvesh, "set /cluster/options --delete registered-tags,user-tag-access")
+        self.assertEqual(self.call("GET /cluster/options")["allowed-tags"], ["b"])
+        self.assertEqual(self.call("GET /nodes/hp1/config", property="location"), {})
+
+    def test_a_schedule_is_previewed_and_may_be_given_as_weekdays_and_a_time(self):
+        times = self.call("GET /cluster/jobs/schedule-analyze", schedule="sat 01:00 UTC", starttime=0, iterations=2)
+        self.assertEqual([one["timestamp"] for one in times], [2 * 86400 + 3600, 9 * 86400 + 3600])
+        self.assertEqual(times[0]["utc"], "Sat Jan  3 01:00:00 1970")
+        self.pvesh("create /cluster/backup --id weekly --all 1 --enabled 0 --dow sat,sun --starttime 01:00")
+        self.addCleanup(self.pvesh, "delete /cluster/backup/weekly")
+        self.assertEqual(self.pvesh("get /cluster/backup/weekly")["schedule"], "sat,sun 01:00")
+        for wrong in ({"dow": "mon"}, {"starttime": "02:00", "schedule": "daily"}, {"starttime": "2"}):
+            self.assertIn("starttime", self.send("PUT /cluster/backup/weekly", **wrong)[1]["errors"])
+
+    def test_scripts_read_pveum_as_they_read_pvesh(self):
+        def pveum(line):
+            return self.cluster.on("hp1", f"pveum {line}")
+
+        pveum("user add robot@pve")
+        self.addCleanup(pveum, "user delete robot@pve")
+        self.assertRegex(pveum("user token add robot@pve a --output-format json"), r'"value":"[0-9a-f-]{36}"')
+        self.assertRegex(pveum("user token add robot@pve b"), r"(?m)^[│|] value +[│|] [0-9a-f-]{36} ")
+        plain = "--noborder --noheader 1"
+        self.assertRegex(pveum(f"user token list robot@pve {plain}"), r"^a +0 +1\nb +0 +1\s*$")
+        self.assertIn('  userid: "robot@pve"\n', pveum("user list --output-format yaml") + "\n")
+        self.assertEqual(self.run_pvesh("g", "/version", "--quiet").stdout, "")
+        self.assertRegex(self.run_pvesh("g", "/version", *plain.split()).stdout, r"(?m)^version +9")
 
     def test_pvesh_follows_tasks_and_reports_errors_by_status(self):
         created = self.run_pvesh("create", "nodes/hp2/qemu", "-vmid", "300", "-description", "-x", "-onboot")

@@ -57,7 +57,7 @@ fn run<A: Parser>(
         }
     };
     let root = env::var_os("QUORATE_ROOT").unwrap_or_else(|| "/".into()).into();
-    let global = Global { root, at: None, output: Format::Text, timeout: None };
+    let global = Global::local(root);
     let shown = client::block_on(&global, command.get_name(), async |client| {
         let (text, exit) = show(args, client).await?;
         match Output::new(Format::Text, &mut io::stdout().lock()).file(text.as_bytes()) {

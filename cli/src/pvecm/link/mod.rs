@@ -186,7 +186,8 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
             let address = |node: &String| listed.addresses.get(node).cloned().unwrap_or("-".to_owned());
             [listed.link.to_string()].into_iter().chain(nodes.iter().map(address)).collect()
         };
-        let rows: Vec<Vec<String>> = std::iter::once(header).chain(links.iter().map(row)).collect();
+        let rows: Vec<Vec<String>> =
+            crate::output::header(header).into_iter().chain(links.iter().map(row)).collect();
         columns(&rows)
     })
 }

@@ -10,7 +10,7 @@ use crate::{
     client::Client,
     error::Error,
     input,
-    output::{Output, columns, printable, warn},
+    output::{Output, bordered, printable, warn},
 };
 
 #[derive(Debug, clap::Subcommand)]
@@ -127,8 +127,8 @@ async fn show(client: &Client, id: String, kind: Option<String>, out: &mut Outpu
     let request = client.request(api::ListAcmePluginsRequest { id: id.clone() });
     let response = AcmeServiceClient::new(client.channel()).list_acme_plugins(request).await;
     let api::ListAcmePluginsResponse { plugins, digest, .. } = response?.into_inner();
-    let header = ["plugin", "type", "data"].into_iter().chain(PUBLIC_KEYS).map(str::to_uppercase);
-    let (mut rows, mut documents) = (vec![header.collect()], Vec::new());
+    let header = Vec::from_iter(["plugin", "type", "data"].into_iter().chain(PUBLIC_KEYS));
+    let (mut rows, mut documents) = (Vec::new(), Vec::new());
     for plugin in plugins.iter().filter(|it| kind.as_ref().is_none_or(|only| *only == it.r#type)) {
         warn_of_problem(plugin);
         let api::AcmePlugin { id, r#type, settings, has_data, problem } = plugin;
@@ -140,5 +140,5 @@ async fn show(client: &Client, id: String, kind: Option<String>, out: &mut Outpu
         documents.push(document);
     }
     let documents = Value::from(documents);
-    out.answer(if id.is_empty() { &documents } else { &documents[0] }, || columns(&rows))
+    out.answer(if id.is_empty() { &documents } else { &documents[0] }, || bordered(&header, rows))
 }

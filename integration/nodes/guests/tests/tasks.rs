@@ -90,8 +90,8 @@ async fn orphaned_backup(owner: &Node, other: &Node) -> String {
     let upid = newest(other, "--source active --typefilter vzdump").await;
     client.kill().await.expect("it runs");
     wait::until("the backup makes progress", async || {
-        let status = run_ok(other, "pvenode", &["task", "status", &upid]).await;
-        if status.contains("status: running") && status.contains("total_bytes") {
+        let status = run_ok(other, "pvenode", &["task", "status", &upid, "-o", "json"]).await;
+        if status.contains(r#""status":"running""#) && status.contains("total_bytes") {
             Ok(())
         } else {
             Err(status)

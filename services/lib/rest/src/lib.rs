@@ -43,6 +43,7 @@ pub use route::Route;
 pub use routes::replication::replication_job;
 pub use server::{Authenticate, serve, upgrade::Tunnel};
 pub use table::{call, children, routes_at};
+pub use wording::{Call, Verb};
 
 /// The version of Proxmox VE whose API is implemented. Clients choose their calls by it.
 pub const API_VERSION: &str = "9.2.0";

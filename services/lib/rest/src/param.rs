@@ -118,6 +118,12 @@ impl Param {
         Self { description: description.into(), ..self }
     }
 
+    /// The name, without the number of an indexed parameter.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Whether this parameter declares `key`.
     #[must_use]
     pub fn matches(&self, key: &str) -> bool {

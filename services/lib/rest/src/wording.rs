@@ -1,4 +1,4 @@
-//! The error texts that clients of Proxmox VE match, in replies and in the exit status of a task.
+//! The error texts that clients of Proxmox VE match, in replies, in the exit status of a task and in the errors of commands.
 
 use quorate_types::Reason;
 
@@ -64,43 +64,85 @@ pub(crate) fn apply(mut error: Error, c: &Context, pattern: &str, is_delete: boo
     for (field, name) in PARAMETERS.into_iter().filter(|(field, name)| c.has(name) && !c.has(field)) {
         error.rename(field, name);
     }
-    let Some(reason) = error.reason().filter(|_| !error.has_headline()) else { return error };
-    let named = |key: &str| error.metadata(key).or(c.str(key));
-    let is_container = pattern.contains("/lxc");
-    let text = match reason {
-        Reason::SnapshotUnknown => {
-            named("snapname").or(c.str("snapshot")).map(|name| format!("snapshot '{name}' does not exist"))
-        }
-        Reason::StorageUnknown => named("storage").map(|name| format!("storage '{name}' does not exist")),
-        Reason::HaGroupUnknown => named("group").map(|name| format!("no such ha group '{name}'")),
-        Reason::HaRuleUnknown => named("rule").map(|name| format!("no such ha rule '{name}'")),
-        Reason::HaResourceUnknown => named("sid").map(|sid| {
-            let sid = if sid.contains(':') { sid.to_owned() } else { format!("vm:{sid}") };
-            if is_delete {
-                format!("cannot delete service '{sid}', not HA managed!")
-            } else {
-                format!("no such resource '{sid}'")
-            }
-        }),
-        Reason::GuestLocked => error
-            .metadata("lock")
-            .map(|lock| format!("{} is locked ({lock})", if is_container { "CT" } else { "VM" })),
-        _ => {
-            let owner = error.metadata("node").filter(|_| reason == Reason::GuestExists);
-            let subject = Subject {
-                node: owner.unwrap_or(c.node()),
-                vmid: named("vmid").unwrap_or_default(),
-                is_container,
-                is_destroy: is_delete && pattern.ends_with("{vmid}"),
-            };
-            // Other operations that need a stopped guest must not look like a redundant start.
-            let is_misleading =
-                reason == Reason::GuestRunning && !subject.is_destroy && !pattern.ends_with("/start");
-            of_guest(reason, error.message(), &subject).filter(|_| !is_misleading)
-        }
+    let call = Call {
+        node: c.node(),
+        is_container: pattern.contains("/lxc"),
+        verb: match is_delete {
+            true if pattern.ends_with("{vmid}") => Verb::Destroy,
+            true => Verb::Delete,
+            false if pattern.ends_with("/start") => Verb::Start,
+            false => Verb::Other,
+        },
     };
-    match text {
+    match call.known_text(&error, |key| c.str(key)) {
         Some(text) => error.headline(text),
         None => error,
+    }
+}
+
+/// The kinds of calls whose errors have texts of their own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verb {
+    /// Starts a guest.
+    Start,
+    /// Destroys a guest.
+    Destroy,
+    /// Deletes any other object.
+    Delete,
+    /// Any other call.
+    Other,
+}
+
+/// A failed call or command.
+#[derive(Debug, Clone, Copy)]
+pub struct Call<'a> {
+    /// The node that it was sent to.
+    pub node: &'a str,
+    /// Whether it is about a container.
+    pub is_container: bool,
+    /// Its kind.
+    pub verb: Verb,
+}
+
+impl Call<'_> {
+    /// The text of Proxmox VE for an error, if scripts are known to match one. `parameter` looks up a parameter of the call.
+    pub fn known_text<'a>(
+        self,
+        error: &'a Error,
+        parameter: impl Fn(&str) -> Option<&'a str>,
+    ) -> Option<String> {
+        let Self { node, is_container, verb } = self;
+        let reason = error.reason().filter(|_| !error.has_headline())?;
+        let named = |key: &str| error.metadata(key).or(parameter(key));
+        match reason {
+            Reason::SnapshotUnknown => named("snapname")
+                .or(named("snapshot"))
+                .map(|name| format!("snapshot '{name}' does not exist")),
+            Reason::StorageUnknown => named("storage").map(|name| format!("storage '{name}' does not exist")),
+            Reason::HaGroupUnknown => named("group").map(|name| format!("no such ha group '{name}'")),
+            Reason::HaRuleUnknown => named("rule").map(|name| format!("no such ha rule '{name}'")),
+            Reason::HaResourceUnknown => named("sid").map(|sid| {
+                let sid = if sid.contains(':') { sid.to_owned() } else { format!("vm:{sid}") };
+                if verb == Verb::Delete {
+                    format!("cannot delete service '{sid}', not HA managed!")
+                } else {
+                    format!("no such resource '{sid}'")
+                }
+            }),
+            Reason::GuestLocked => error
+                .metadata("lock")
+                .map(|lock| format!("{} is locked ({lock})", if is_container { "CT" } else { "VM" })),
+            // Other operations that need a stopped guest must not look like a redundant start.
+            Reason::GuestRunning if !matches!(verb, Verb::Start | Verb::Destroy) => None,
+            _ => {
+                let owner = error.metadata("node").filter(|_| reason == Reason::GuestExists);
+                let (node, vmid) = (owner.unwrap_or(node), named("vmid").unwrap_or_default());
+                of_guest(
+                    reason,
+                    error.message(),
+                    &Subject { node, vmid, is_container, is_destroy: verb == Verb::Destroy },
+                )
+            }
+        }
     }
 }
