@@ -29,7 +29,7 @@ use crate::global::Global;
 
 /// Manage high availability (HA): guests that are restarted on another node when their node fails.
 ///
-/// HA requires guest disks on shared storage and a cluster of three nodes. Commands can be run on any node.
+/// HA requires a cluster of three nodes, and guest disks that are on shared storage or replicated. Commands can be run on any node.
 #[derive(Debug, Parser)]
 #[command(
     name = "ha-manager",

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::{
     client::Client,
     error::Error,
-    output::{Output, warn_all},
+    output::{Output, note, warn_all},
 };
 
 /// Settings of an HA resource.
@@ -49,12 +49,17 @@ impl Settings {
 }
 
 /// Add a guest as an HA resource. It is started unless --state specifies otherwise.
+///
+/// A VM with local disks and no replication job gets a synchronous replica on another node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AddArgs {
     /// Resource ID, such as vm:100, ct:101 or 100
     sid: String,
     #[command(flatten)]
     settings: Settings,
+    /// Node for the replica of a VM's local disks; auto chooses one, and none creates no replica [default: auto]
+    #[arg(long, value_name = "auto|none|NODE")]
+    replica: Option<String>,
 }
 
 /// Update the settings of an HA resource.
@@ -64,12 +69,15 @@ pub(crate) struct SetArgs {
     sid: String,
     #[command(flatten)]
     settings: Settings,
+    /// Give a VM with local disks a replica on this node, or move its replica there; auto chooses a node if it has no replica
+    #[arg(long, value_name = "auto|NODE")]
+    replica: Option<String>,
     /// Settings to reset to their defaults
     #[arg(long, value_delimiter = ',', value_name = "SETTING,...")]
     delete: Vec<String>,
 }
 
-/// Remove an HA resource. The guest itself is not changed.
+/// Remove an HA resource. The guest and its replication jobs are not changed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
     /// Resource ID, such as vm:100, ct:101 or 100
@@ -117,23 +125,28 @@ pub(super) async fn add(args: AddArgs, client: &Client) -> Result<(), Error> {
         sid: args.sid,
         settings: args.settings.given(),
         add: true,
+        replica: args.replica.unwrap_or_default(),
         ..Default::default()
     };
-    let response = client.ha().set_resource(client.request(request)).await?;
-    warn_all(&response.get_ref().warnings);
+    send(request, client).await
+}
+
+async fn send(request: SetResourceRequest, client: &Client) -> Result<(), Error> {
+    let response = client.ha().set_resource(client.request(request)).await?.into_inner();
+    response.notes.iter().for_each(note);
+    warn_all(&response.warnings);
     Ok(())
 }
 
 pub(super) async fn set(args: SetArgs, client: &Client) -> Result<(), Error> {
     let mut settings = args.settings.given();
     settings.extend(args.delete.into_iter().map(|key| Setting { key, value: String::new() }));
-    let request = SetResourceRequest { sid: args.sid, settings, add: false, ..Default::default() };
-    client.ha().set_resource(client.request(request)).await?;
-    Ok(())
+    let replica = args.replica.unwrap_or_default();
+    send(SetResourceRequest { sid: args.sid, settings, replica, ..Default::default() }, client).await
 }
 
 pub(super) async fn remove(args: RemoveArgs, client: &Client) -> Result<(), Error> {
     let request = client.request(RemoveResourceRequest { sid: args.sid, keep_in_rules: !args.purge });
-    client.ha().remove_resource(request).await?;
+    client.ha().remove_resource(request).await?.get_ref().notes.iter().for_each(note);
     Ok(())
 }

@@ -30,6 +30,7 @@ use crate::{
     lease_file::LeaseFile,
     model::Models,
     processes::Processes,
+    protect::{self, Protector, Wish},
     rules,
     status::StatusView,
     store::Store,
@@ -46,6 +47,7 @@ pub(crate) struct Service {
     pub(crate) models: Models,
     pub(crate) processes: watch::Receiver<Processes>,
     pub(crate) lease: LeaseFile,
+    pub(crate) protector: Protector,
     pub(crate) placement: crate::placement::Service,
 }
 
@@ -206,8 +208,8 @@ impl HaService for Service {
         &self,
         request: Request<api::SetResourceRequest>,
     ) -> Reply<api::SetResourceResponse> {
-        let api::SetResourceRequest { sid: name, settings, add, digest } = request.into_inner();
-        let sid = self.resolve(&name).await?;
+        let api::SetResourceRequest { sid: name, settings, add, digest, replica } = request.into_inner();
+        let (sid, wish) = (self.resolve(&name).await?, Wish::parse(&replica, add)?);
         if add && !self.views.borrow().cluster.in_cluster {
             return Err(Error::NotInCluster.into());
         }
@@ -225,18 +227,28 @@ impl HaService for Service {
         } else {
             None
         };
-        edit::update(&self.store, resources::PATH, |text| {
+        let checked_change = |text: &str| {
             edit::check_digest(resources::PATH, text, &digest)?;
             change(text)
-        })
-        .await?;
-        let mut warnings = Vec::new();
-        if add {
-            warnings = self.placement.recovery_warnings(sid.vmid()).await;
-            warnings.extend(self.unlocked_warning(sid).await);
+        };
+        let (mut response, mut is_explained) = (api::SetResourceResponse::default(), false);
+        // The job comes first, so that HA starts a stopped VM with it. A request that is going to fail creates none.
+        if let Some(wish) = wish {
+            checked_change(&self.store.text(resources::PATH).await?)?;
+            if let Wish::Node(node) = &wish {
+                self.check_node(node)?;
+            }
+            is_explained = self.protector.apply(sid, wish, add, &mut response).await?;
         }
-        warnings.iter().for_each(quorate_task::log);
-        Ok(Response::new(api::SetResourceResponse { warnings }))
+        edit::update(&self.store, resources::PATH, checked_change).await?;
+        if add {
+            if !is_explained {
+                response.warnings.extend(self.placement.recovery_warnings(sid.vmid()).await);
+            }
+            response.warnings.extend(self.unlocked_warning(sid).await);
+        }
+        response.notes.iter().chain(&response.warnings).for_each(quorate_task::log);
+        Ok(Response::new(response))
     }
 
     async fn remove_resource(
@@ -244,8 +256,10 @@ impl HaService for Service {
         request: Request<api::RemoveResourceRequest>,
     ) -> Reply<api::RemoveResourceResponse> {
         let api::RemoveResourceRequest { sid, keep_in_rules } = request.into_inner();
-        edit::remove_resource(&self.store, self.resolve(&sid).await?, keep_in_rules).await?;
-        Ok(Response::new(api::RemoveResourceResponse {}))
+        let sid = self.resolve(&sid).await?;
+        edit::remove_resource(&self.store, sid, keep_in_rules).await?;
+        let notes = protect::kept_jobs(&self.models.view().inputs.inventory, sid);
+        Ok(Response::new(api::RemoveResourceResponse { notes }))
     }
 
     async fn list_groups(&self, _: Request<api::ListGroupsRequest>) -> Reply<api::ListGroupsResponse> {

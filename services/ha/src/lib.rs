@@ -22,6 +22,7 @@
 //! | `arming.rs`, `fencing.rs` | disarming HA; fencing in the log and the status |
 //! | `shutdown.rs` | the shutdown policy |
 //! | `grpc.rs`, `edit.rs`, `status.rs` | the API: configuration changes and status |
+//! | `protect/` | gives HA VMs with local disks a replica, and replaces a lost one |
 //! | `maintenance/` | maintenance, evacuation and rebalancing: runs the mover, and serves its API |
 //! | `protection.rs` | the inputs of the verdict on each guest, which all of these show |
 //! | `findings.rs` | guests that HA does not protect, or cannot start or recover, for `pvecm doctor` |
@@ -45,6 +46,7 @@ mod model;
 mod placement;
 mod planner;
 mod processes;
+mod protect;
 mod protection;
 mod replicas;
 mod rules;
@@ -110,7 +112,10 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let reports = placement.clone();
     let server = server.findings(move || check.clone().run(reports.clone()));
     let health = server.health();
+    let protector = protect::Protector::new(&root, models.clone());
+    let healer = protect::Healer::new(name.clone(), store.clone(), protector.clone());
     let service = grpc::Service {
+        protector,
         store: store.clone(),
         views,
         models: models.clone(),
@@ -182,6 +187,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("capacity", capacity.run(placement, drained.clone()));
     tasks.spawn("processes", processes::run(root, process_sender, drained.clone()));
     tasks.spawn("planner", planner.run(drained.clone()));
+    tasks.spawn("healer", healer.run(drained.clone()));
     tasks.spawn("mover", mover.run(drained.clone()));
     tasks.spawn("driver", driver::run(inputs, daemon.shutdown.clone(), signal, drained));
     Ok(tasks.run().await?)

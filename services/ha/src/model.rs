@@ -270,6 +270,9 @@ fn node_facts(report: Report) -> Option<NodeFacts> {
         bridges: Some(host.interfaces.into_iter().collect())
             .filter(|names: &BTreeSet<String>| !names.is_empty()),
         cpu: host.kvm.then_some(cpu),
+        free_space: (report.storages.iter().filter(|one| !one.shared && one.total_bytes > 0))
+            .map(|one| (one.name.clone(), one.total_bytes.saturating_sub(one.used_bytes)))
+            .collect(),
         lacks_qemu: !host.qemu,
         lacks_lxc: !host.lxc,
         ..Node::default()

@@ -82,7 +82,9 @@ struct Summary {
 }
 
 /// Runs a computation off the async threads.
-async fn compute<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+pub(crate) async fn compute<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     let permit = PLANNING.acquire().await;
     let work = move || {
         let _permit = permit;

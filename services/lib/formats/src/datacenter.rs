@@ -88,6 +88,14 @@ impl DatacenterConfig {
         value.and_then(property::boolean) == Some(true)
     }
 
+    /// `placement: replica-timeout=`: how long the node of a synchronous replica may be offline before another node gets the
+    /// replica. An invalid value counts as the default, 30 minutes.
+    #[must_use]
+    pub fn replica_timeout(&self) -> std::time::Duration {
+        let value = self.get("placement").and_then(|value| property::find(value, "replica-timeout"));
+        value.and_then(parse_replica_timeout).unwrap_or(std::time::Duration::from_mins(30))
+    }
+
     /// `crs: ha-auto-rebalance=` and its options; `None` if it is off, or if `ha=` does not compare loads. An invalid value
     /// counts as the default.
     #[must_use]
@@ -123,6 +131,11 @@ impl DatacenterConfig {
             _ => ShutdownPolicy::Conditional,
         }
     }
+}
+
+/// Parses the value of `placement: replica-timeout=`.
+pub(crate) fn parse_replica_timeout(text: &str) -> Option<std::time::Duration> {
+    text.parse().ok().filter(|seconds| *seconds >= 10).map(std::time::Duration::from_secs)
 }
 
 /// Parses the value of `ha: lease=`.

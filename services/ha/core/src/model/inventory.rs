@@ -8,7 +8,7 @@ use quorate_formats::{
     guest::{Lease, VmConfig, references},
     migration::{Record, State},
     paths::{DATACENTER_CFG, GuestPath, STORAGE_CFG},
-    replication::{Job, Selection, promotion::Cluster, sync},
+    replication::{Job, JobId, Selection, promotion::Cluster, sync},
     storage::{Protection, StorageConfig},
 };
 use quorate_types::GuestKind;
@@ -250,8 +250,18 @@ impl Inventory {
     }
 
     /// The valid replication jobs of a guest.
-    pub(crate) fn replication_jobs(&self, vmid: u32) -> &[Job] {
+    #[must_use]
+    pub fn replication_jobs(&self, vmid: u32) -> &[Job] {
         self.replication.jobs(vmid)
+    }
+
+    /// The active synchronous jobs whose VM runs on the primary, each with its record.
+    pub fn running_sync_jobs(&self) -> impl Iterator<Item = (JobId, &sync::Record)> {
+        self.replication.active_jobs().filter_map(|job| {
+            let vmid = job.id.vmid.get();
+            let (record, guest) = (self.sync_record(vmid)?, self.guest(vmid)?);
+            (guest.is_running && guest.node == record.primary).then_some((job.id, record))
+        })
     }
 
     /// The valid record of a guest's synchronous job.

@@ -105,6 +105,10 @@ impl Replication {
         self.jobs.get(&vmid).map_or(&[][..], Vec::as_slice)
     }
 
+    pub(super) fn active_jobs(&self) -> impl Iterator<Item = &Job> {
+        self.jobs.values().flatten().filter(|job| job.is_active())
+    }
+
     /// Whether a guest has a job or a record.
     pub(super) fn knows(&self, vmid: u32) -> bool {
         self.record(vmid).is_some() || self.jobs.contains_key(&vmid)

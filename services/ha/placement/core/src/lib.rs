@@ -12,6 +12,7 @@
 //! | `planner.rs` | where each guest is, and the resulting load of each node |
 //! | `fit.rs`, `rank.rs` | obstacles; preferences |
 //! | `replicas.rs` | the moves that can use a replica of the local disks |
+//! | `target.rs`, `healing.rs` | the node for a synchronous replica; when a replica is replaced |
 //! | `select.rs` | the node for one guest |
 //! | `batch.rs`, `packing.rs` | plans for many guests; the search that runs if spreading them fails |
 //! | `rebalance.rs` | evening out the load |
@@ -22,6 +23,7 @@ mod batch;
 mod conflicts;
 mod explanation;
 mod fit;
+mod healing;
 mod model;
 mod needs;
 mod packing;
@@ -30,13 +32,16 @@ mod rank;
 mod rebalance;
 mod replicas;
 mod select;
+mod target;
 
 pub use affinity::{Affinity, GroupUse};
 pub use batch::{Move, Plan};
 pub use explanation::{Explanation, Obstacle, Outcome, Preference, Verdict};
+pub use healing::{Healing, Replacement, STALL, SyncJob};
 pub use model::{Cluster, Guest, HostCpu, Memory, Node, NodeState, Scheduler, Usage};
 pub use needs::{Cpu, Disk, Needs};
 pub use planner::Planner;
 pub use rebalance::{Rebalancing, RebalancingOptions};
 pub use replicas::{Replica, Replicas};
 pub use select::{Mode, Request};
+pub use target::Target;

@@ -80,6 +80,8 @@ pub struct Node {
     pub storages: Option<BTreeSet<String>>,
     /// The shared directories that are empty here and have volumes on another node. That is no proof, so it excludes nothing.
     pub unmounted_storages: BTreeSet<String>,
+    /// The free space of each local storage for which it is known.
+    pub free_space: BTreeMap<String, u64>,
     /// Its bridges; `None` if unknown.
     pub bridges: Option<BTreeSet<String>>,
     /// Its CPU; `None` if unknown, or if it emulates the CPUs of VMs.

@@ -45,6 +45,10 @@ pub struct Disk {
     pub key: String,
     /// Its storage.
     pub storage: String,
+    /// Its `size` in bytes; 0 if the config does not state it, or if it is not attached.
+    pub bytes: u64,
+    /// A replication job copies it: it is no CD, and lacks `replicate=0`.
+    pub is_replicated: bool,
     /// Every node with the storage has it, shared or not: `shared=1`, or a cloud-init drive, which a start generates.
     pub is_everywhere: bool,
     /// A start needs it. Unused volumes and those of snapshots matter only to a migration that copies them.
@@ -103,7 +107,7 @@ impl Needs {
         for reference in references::all(&config) {
             let has_snapshots =
                 matches!(&reference.section, Section::Named(name) if snapshots.contains(name.as_str()));
-            needs.add_volume(&reference, config.get("bios") == Some("ovmf"), has_snapshots);
+            needs.add_volume(&reference, &config, has_snapshots);
         }
         needs.bridges = bridges.into_iter().map(str::to_owned).collect();
         needs.bridges.shrink_to_fit();
@@ -111,14 +115,18 @@ impl Needs {
         needs
     }
 
-    fn add_volume(&mut self, reference: &Reference, is_uefi: bool, has_snapshots: bool) {
+    fn add_volume(&mut self, reference: &Reference, config: &VmConfig, has_snapshots: bool) {
+        let is_uefi = config.get("bios") == Some("ovmf");
         // SeaBIOS does not open the UEFI variables.
         let is_attached = reference.is_attached() && (is_uefi || reference.key != "efidisk0");
+        let line = config.get(&reference.key).filter(|_| is_attached);
         match reference.storage() {
             // A migration does not copy ISO images. It checks that the target has the attached ones.
             Some(storage) if is_attached || reference.target != Target::Iso => self.disks.push(Disk {
                 key: reference.label(),
                 storage: storage.to_owned(),
+                bytes: line.and_then(|line| property::size(property::find(line, "size")?)).unwrap_or(0),
+                is_replicated: reference.is_replicated && reference.target != Target::Iso,
                 is_everywhere: reference.is_shared || reference.is_cloudinit(),
                 is_attached,
                 has_snapshots,

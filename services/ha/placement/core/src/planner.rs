@@ -15,6 +15,7 @@ static UNKNOWN_NODE: Node = Node {
     host_usage: Usage { cpus: 0.0, memory: 0 },
     storages: None,
     unmounted_storages: BTreeSet::new(),
+    free_space: BTreeMap::new(),
     bridges: None,
     cpu: None,
     lacks_qemu: false,

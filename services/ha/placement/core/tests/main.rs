@@ -3,5 +3,6 @@
 mod build;
 mod decisions;
 mod properties;
+mod protection;
 mod replicas;
 mod rules;

@@ -194,6 +194,11 @@ static PLACEMENT: Schema = lenient(&[
         "the VMs that continuous rebalancing migrates; the default is ha",
     ),
     implemented(
+        "replica-timeout",
+        Form("seconds, at least 10", |text| crate::datacenter::parse_replica_timeout(text).is_some()),
+        "how long the node of a synchronous replica may be offline before another node gets the replica; the default is 1800",
+    ),
+    implemented(
         "require-failover-capacity",
         Boolean,
         "a start is rejected if an HA guest would then have no place after a node failure",

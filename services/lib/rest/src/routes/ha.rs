@@ -23,15 +23,22 @@ pub(super) fn routes() -> Vec<Route> {
     let (resource, group) = ("/cluster/ha/resources/{sid}", "/cluster/ha/groups/{group}");
     let rule = "/cluster/ha/rules/{rule}";
     let node = || [Param::string("node").required().describe("The target node.")];
+    let replica = || {
+        [Param::string("replica").describe(
+            "The node for the synchronous replica of a VM's local disks, 'auto' or 'none'. Default for a new resource: auto.",
+        )]
+    };
     vec![
         Route::get("/cluster/ha/resources", "List the HA resources.", list_resources)
             .params([Param::choice("type", &["vm", "ct"])]),
         Route::post("/cluster/ha/resources", "Have HA manage a guest.", |c| set_resource(c, true))
             .params([Param::string("sid").required(), Param::choice("type", &["vm", "ct"])])
-            .params(section::params(&HA_RESOURCES.keys, false)),
+            .params(section::params(&HA_RESOURCES.keys, false))
+            .params(replica()),
         Route::get(resource, "Read an HA resource.", read_resource),
         Route::put(resource, "Change an HA resource.", |c| set_resource(c, false))
-            .params(section::params(&HA_RESOURCES.keys, true)),
+            .params(section::params(&HA_RESOURCES.keys, true))
+            .params(replica()),
         Route::delete(resource, "Stop managing a guest; its run state does not change.", remove_resource)
             .params([Param::boolean("purge").describe("Also remove it from the rules. Default: 1.")]),
         Route::post(format!("{resource}/migrate"), "Request a live migration.", |c| {
@@ -132,8 +139,9 @@ async fn set_resource(c: Context, add: bool) -> Result<Value> {
         }
         (sid, _) => sid,
     };
-    let settings = settings(&c, &["sid", "type"])?;
-    let request = api::SetResourceRequest { sid, settings, add, digest: c.text("digest") };
+    let settings = settings(&c, &["sid", "type", "replica"])?;
+    let request =
+        api::SetResourceRequest { sid, settings, add, digest: c.text("digest"), replica: c.text("replica") };
     client(&c).set_resource(request).await?;
     Ok(Value::Null)
 }
