@@ -101,7 +101,7 @@ async fn no_qcow2_image_is_opened_for_discards_by_a_qemu_that_corrupts_it() {
 
     let version = qmp(node, "100", "query-version", json!({})).await;
     let version = ["major", "minor", "micro"].map(|part| version["qemu"][part].as_u64().unwrap());
-    let is_fixed = matches!(version, [10, 0, 11..] | [10, 2, 4..]) || version >= [11, 0, 2];
+    let is_fixed = matches!(version, [10, 0, (11..)] | [10, 2, (4..)]) || version >= [11, 0, 2];
     assert_eq!(started.err.contains("can corrupt a qcow2 image"), !is_fixed, "{started:?}");
     let nodes = qmp(node, "100", "query-named-block-nodes", json!({ "flat": true })).await;
     let unmaps = ["drive-scsi0", "drive-scsi1", "drive-scsi2", "drive-scsi3"].map(|name| {
