@@ -84,10 +84,12 @@ pub(crate) async fn rename(store: &ConfigStore, old: &str, new: &str) -> Result<
 /// What the removal of a node means for replication.
 #[derive(Debug, Default)]
 pub(crate) struct Removal {
-    /// Has the owners delete the jobs to that node, and withdraws its replicas: a later node may get its name.
+    /// Has the owners delete the scheduled jobs to that node, and withdraws its replicas: a later node may get its name.
     pub(crate) writes: Transaction,
     /// The IDs of those jobs.
     pub(crate) jobs: Vec<String>,
+    /// The IDs of the synchronous jobs to that node. They stay, and had gives them another target.
+    pub(crate) kept_jobs: Vec<String>,
     /// Its own guests that another node has a complete replica of.
     pub(crate) stranded: Vec<Vmid>,
 }
@@ -124,6 +126,9 @@ pub(crate) async fn remove(store: &ConfigStore, node: &str, unix_time: u64) -> R
         };
         removal.stranded.extend(is_stranded.then_some(vmid));
         text.into_iter().for_each(|text| withdrawals.put(path.as_str(), text, Some(version)));
+    }
+    for job in jobs.iter().filter(|job| job.mode == Mode::Sync && job.removal.is_none()) {
+        removal.kept_jobs.extend(ending.take(&job.id).map(|id| id.to_string()));
     }
     if let Some((mut config, version)) = stored {
         ending.retain(|id| config.set(*id, [("remove_job", "local")]).is_ok());
@@ -192,8 +197,8 @@ mod tests {
         assert!(rename(&store, "hp2", "new").await.unwrap().is_empty());
         let mut removal = remove(&store, "new", 5).await.unwrap();
         assert_eq!(
-            (&removal.jobs[..], &removal.stranded[..]),
-            (&["100-0".to_owned(), "101-0".to_owned()][..], &[][..])
+            (&removal.kept_jobs[..], &removal.jobs[..], &removal.stranded[..]),
+            (&["100-0".to_owned()][..], &["101-0".to_owned()][..], &[][..])
         );
 
         let job_file = removal.writes.take(1);
@@ -202,6 +207,9 @@ mod tests {
         assert!(resyncing(&store, "hp3").await.unwrap().is_empty());
         assert!(remove(&store, "hp3", 5).await.unwrap().stranded.is_empty(), "its replica is withdrawn");
         store.transact(job_file).await.unwrap();
+        let jobs = config(&store).await.unwrap().unwrap().0.jobs();
+        assert_eq!(jobs.iter().map(Job::is_active).collect::<Vec<_>>(), [true, false]);
+        fake.put(REPLICATION_CFG, "local: 100-0\n\ttarget new\n\tmode sync\n\tremove_job local\n");
         assert!(resyncing(&store, "new").await.unwrap().is_empty(), "its job is being deleted");
     }
 }

@@ -130,12 +130,14 @@ impl Driver {
             local.drain_obstacles.extend(updates.failed_guests().await);
             local.drain_obstacles.extend(updates.stale_locks(name).await);
         }
+        let votes = updates.node.require_quorum("cannot continue the rolling update").await?;
         if is_own_turn && matches!(step, Step::Check | Step::Wait) {
-            let resyncing = crate::nodes::replication::resyncing(&updates.node.store, name).await?;
+            let mut resyncing = crate::nodes::replication::resyncing(&updates.node.store, name).await?;
+            // A replica on a removed node never catches up.
+            resyncing.retain(|(_, replica)| votes.nodes.iter().any(|node| node.name == *replica));
             local.resyncing =
                 resyncing.iter().map(|(vmid, node)| format!("guest {vmid} on node '{node}'")).collect();
         }
-        let votes = updates.node.require_quorum("cannot continue the rolling update").await?;
         let responses = updates.query(&votes, (!needs_all).then_some(name)).await;
         Ok(Facts { local, ..observe::facts(&votes, &responses) })
     }

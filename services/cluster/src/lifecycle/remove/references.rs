@@ -45,7 +45,7 @@ pub(super) struct References {
 
 impl References {
     /// Adds the end of the replication to the node. It comes first, so that it is part of the removal's transaction.
-    pub(super) fn withdraw(&mut self, Removal { mut writes, jobs, .. }: Removal) {
+    pub(super) fn withdraw(&mut self, Removal { mut writes, jobs, kept_jobs, .. }: Removal) {
         writes.append(std::mem::take(&mut self.moves));
         self.moves = writes;
         if !jobs.is_empty() {
@@ -53,6 +53,14 @@ impl References {
                 "the replication jobs to it are deleted, which leaves their guests without that replica: {}",
                 jobs.join(", ")
             ));
+        }
+        if !kept_jobs.is_empty() {
+            self.steps.push(format!(
+                "the synchronous jobs to it get a replica on another node while their VMs run: {}",
+                kept_jobs.join(", ")
+            ));
+        }
+        if !(jobs.is_empty() && kept_jobs.is_empty()) {
             self.named_in.retain(|path| path != REPLICATION_CFG);
         }
     }
