@@ -146,7 +146,7 @@ class FromTheBrowser(Lab):
         host.write("/root/counter.qcow2", counter.image())
         devices = "--serial0 socket --net0 virtio,bridge=vmbr0 --virtio0 local:0,import-from=/root/counter.qcow2"
         host.sh(f"qm create {VM} --memory 16 --vga none --kvm 0 --boot order=virtio0 {devices}; qm start {VM}")
-        host.sh(f"ha-manager add vm:{VM}")
+        host.sh(f"ha-manager add vm:{VM} --replica none")
         peer.wait_for(f"grep '\"guarded\":.*{VM}' /etc/pve/nodes/hp1/lrm_status")
         processes = "pgrep --exact 'qemu-system-x86|kvm' || true"
         before = [one.sh(processes) for one in self.hosts]

@@ -22,7 +22,7 @@ async fn a_node_that_returns_before_the_others_keeps_the_lease_of_its_upgrade() 
     let lab = Lab::cluster(2).await;
     let (node, other) = (lab.node(1), lab.node(2));
     create(node, "100", &[]).await;
-    ok(node, "ha-manager add vm:100").await;
+    ok(node, "ha-manager add vm:100 --replica none").await;
     status_is(node, "100", "running").await;
     let process = pid(node, "100").await;
 

@@ -64,7 +64,7 @@ async fn its_guests_are_edited_and_recovered_and_its_vote_is_missed() {
     qm_line(dead, &format!("create 101 {DISKLESS} --cdrom {ISO} --virtio1 near:0.01")).await;
     qm_line(dead, &format!("create 102 {DISKLESS} --virtio1 own:0.01")).await;
     for (vmid, cause) in [("101", "near"), ("102", "virtio1")] {
-        let said = run(dead, "ha-manager", &["add", vmid]).await;
+        let said = run(dead, "ha-manager", &["add", vmid, "--replica", "none"]).await;
         assert!(said.ok && said.err.contains("HA could not recover") && said.err.contains(cause), "{said:?}");
         assert!(!said.err.contains("ide2"), "{said:?}");
         status_is(dead, vmid, "running").await;

@@ -113,7 +113,7 @@ async fn guarded(node: &Node) -> (i32, String) {
 
 async fn start_ha_guest(node: &Node) -> (i32, String) {
     create(node, "100", &[]).await;
-    ha(node, &["add", "vm:100"]).await;
+    ha(node, &["add", "vm:100", "--replica", "none"]).await;
     guarded(node).await
 }
 

@@ -145,7 +145,7 @@ async fn ha_guests_with_local_disks_and_ignored_resources_leave_and_return() {
     create(first, "100", &["--startup", "down=1"]).await;
     create(first, "101", &["--startup", "down=1"]).await;
     containers::create(first, "200", &[]).await;
-    for line in ["add 100", "add 101 --state ignored", "add 200"] {
+    for line in ["add 100 --replica none", "add 101 --state ignored --replica none", "add 200"] {
         ha(first, &line.split(' ').collect::<Vec<_>>()).await;
     }
     done(first, &["start", "101"]).await;

@@ -354,7 +354,7 @@ async fn long_an_update_stops_at_a_failure_pauses_outlives_its_first_node_and_is
     }
     create(first, "190", &[]).await;
     done(first, &["set", "190", "--args", "-no-such-option"]).await;
-    ha(first, &["add", "vm:190", "--max_restart", "0", "--max_relocate", "0"]).await;
+    ha(first, &["add", "vm:190", "--replica", "none", "--max_restart", "0", "--max_relocate", "0"]).await;
     let is_failed = async || ha(first, &["status"]).await.contains("vm:190 (hp1, error");
     wait::until("the VM to fail", async || is_failed().await.then_some(()).ok_or("no error")).await;
     assert!(update(first, "start", 255).await.contains("vm:190 is in the state 'error'"));

@@ -200,7 +200,7 @@ pub(super) async fn lease_epoch(node: &Node) -> u64 {
 pub(super) async fn start_ha_guest(node: &Node, vmid: &str) -> (i32, u64) {
     let resource = format!("vm:{vmid}");
     create(node, vmid, &[]).await;
-    ha(node, &["add", &resource]).await;
+    ha(node, &["add", &resource, "--replica", "none"]).await;
     status_is(node, vmid, "running").await;
     wait::until(&format!("the lease of {} covers {resource}", node.name()), async || {
         let lease = fs::read_to_string(node.root().run_dir().join("ha-lease")).unwrap_or_default();

@@ -1,0 +1,117 @@
+//! `ha-manager add` alone protects a VM with local disks, and a replica that is lost for good is replaced.
+
+use cluster_tests::{Lab, cli, wait};
+use guest_tests::{done, ha, has_qemu, pid, qm_line, run, run_ok, run_refused, status_is};
+use playground::Node;
+use quorate_formats::replication::sync::State;
+
+use super::fixture::{self, Replicated, service_shows};
+
+fn named<'a>(lab: &'a Lab, name: &str) -> &'a Node {
+    lab.playground().node(name).expect("a node of the cluster")
+}
+
+/// Waits until VM 100 has a current replica on another node than the `former` ones.
+async fn is_replaced<'a>(lab: &'a Lab, primary: &Node, former: &[&Node]) -> &'a Node {
+    let record =
+        wait::within("another node has a current replica", 2 * cluster_tests::PATIENCE, async || {
+            let record = fixture::record(primary, "100").await;
+            let is_new = former.iter().all(|node| node.name() != record.replica);
+            if is_new && record.state == State::Current { Ok(record) } else { Err(format!("{record:?}")) }
+        });
+    named(lab, &record.await.replica)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_command_protects_a_running_vm_and_a_failover_loses_no_write() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(3).await;
+    let primary = lab.node(1);
+    fixture::create_vm(primary, "100").await;
+    done(primary, &["start", "100"]).await;
+    fixture::writes(primary, "100").await;
+    let qemu = pid(primary, "100").await;
+
+    let added = run(primary, "ha-manager", &["add", "vm:100"]).await;
+    assert!(added.ok && !added.err.contains("warning"), "{added:?}");
+    let replica = named(&lab, &fixture::wait_for(primary, "100", State::Current).await.replica);
+    let note = format!("job 100-0 copies virtio0 (11M) to node '{}'", replica.name());
+    assert!(added.err.contains(&note), "{added:?}");
+    run_refused(primary, "ha-manager", &["add", "vm:100"], "HA_RESOURCE_EXISTS").await;
+    ha(primary, &["set", "vm:100", "--replica", "auto"]).await;
+    assert_eq!(cli::done(primary, &["cfg", "get", "replication.cfg"]).await.matches("local: ").count(), 1);
+    service_shows(replica, "it is protected", |it| it["replicas"][0] == replica.name()).await;
+    fixture::writes(primary, "100").await;
+    assert_eq!(pid(primary, "100").await, qemu, "it has not rebooted");
+
+    primary.kill(None).await.expect("it is killed");
+    service_shows(replica, "it is recovered", |it| it["node"] == replica.name() && it["state"] == "started")
+        .await;
+    status_is(replica, "100", "running").await;
+    fixture::assert_has_acknowledged(primary, replica, "100");
+    fixture::writes(replica, "100").await;
+
+    let removed = run(replica, "ha-manager", &["remove", "vm:100"]).await;
+    assert!(removed.ok && removed.err.contains("replication job 100-0 stays"), "{removed:?}");
+    assert!(run_ok(replica, "pvesr", &["list"]).await.contains("100-0"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vm_that_opts_out_or_cannot_be_replicated_is_still_added() {
+    let lab = Lab::cluster(3).await;
+    let (node, target) = (lab.node(1), lab.node(3));
+    qm_line(node, "create 100 --memory 16 --kvm 0 --virtio0 local:0.004,format=raw").await;
+    qm_line(node, "create 101 --memory 16 --kvm 0 --virtio0 local:0.004,format=raw,cache=unsafe").await;
+
+    run_refused(node, "ha-manager", &["add", "100", "--replica", "hp9"], "NODE_UNKNOWN").await;
+    run_refused(node, "ha-manager", &["add", "100", "--replica", node.name()], "HA_SETTING_INVALID").await;
+    ha(node, &["add", "100", "--state", "stopped", "--replica", "none"]).await;
+    ha(node, &["set", "100", "--comment", "unchanged"]).await;
+    let added = run(node, "ha-manager", &["add", "101", "--state", "stopped"]).await;
+    assert!(added.ok && added.err.lines().count() == 1, "{added:?}");
+    for part in ["warning: ", "cache=unsafe", "ha-manager set vm:101 --replica auto"] {
+        assert!(added.err.contains(part), "{added:?}");
+    }
+    run_refused(node, "ha-manager", &["set", "101", "--replica", "auto"], "REPLICATION_UNSUPPORTED").await;
+    let config = ha(node, &["config"]).await;
+    assert!(
+        config.contains("vm:100") && config.contains("vm:101") && !config.contains("replica"),
+        "{config}"
+    );
+    for vmid in ["100", "101"] {
+        assert_eq!(fixture::find_record(node, vmid).await, None);
+    }
+
+    ha(node, &["set", "100", "--replica", target.name()]).await;
+    assert_eq!(fixture::record(node, "100").await.replica, target.name());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_whose_node_stays_offline_or_is_removed_is_replaced() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(5).await;
+    let Replicated { primary, replica: first, vmid } = Replicated::start(&lab, "100").await;
+    let qemu = pid(primary, vmid).await;
+
+    // The default timeout outlasts the test, so only the removal can be the cause.
+    first.kill(None).await.expect("it is killed");
+    lab.settled(&[1, 3, 4, 5].map(|number| lab.node(number))).await;
+    fixture::wait_for(primary, vmid, State::Stale).await;
+    cli::done(primary, &["delnode", first.name()]).await;
+    let second = is_replaced(&lab, primary, &[first]).await;
+
+    cli::put(primary, "datacenter.cfg", "placement: replica-timeout=10\n").await;
+    second.kill(None).await.expect("it is killed");
+    let third = is_replaced(&lab, primary, &[first, second]).await;
+
+    fixture::writes(primary, vmid).await;
+    assert_eq!(pid(primary, vmid).await, qemu, "it has not rebooted");
+    fixture::assert_has_acknowledged(primary, third, vmid);
+    fixture::assert_equal(primary, third, vmid).await;
+    let line = format!("moves to node '{}', because node '{}' has been offline", third.name(), second.name());
+    crate::strays::prints(primary, "log", &line).await;
+}
