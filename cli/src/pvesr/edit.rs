@@ -57,6 +57,9 @@ pub(super) struct UpdateArgs {
     id: JobId,
     #[command(flatten)]
     settings: Settings,
+    /// Move a synchronous job's replica to this node. The old copy is deleted once the new one is current
+    #[arg(long, value_name = "NODE")]
+    target: Option<String>,
     /// Settings to remove
     #[arg(long, value_name = "KEY,...", value_delimiter = ',')]
     delete: Vec<String>,
@@ -120,6 +123,7 @@ impl TryFrom<UpdateArgs> for SetReplicationJobRequest {
 
     fn try_from(args: UpdateArgs) -> Result<Self, Error> {
         let mut entries: Vec<ConfigEntry> = args.settings.entries().collect();
+        entries.extend(args.target.map(|node| entry("target", node)));
         if let Some(both) = entries.iter().find(|entry| args.delete.contains(&entry.key)) {
             let complaint =
                 format!("delete: cannot set and delete '{}' at the same time", printable(&both.key));

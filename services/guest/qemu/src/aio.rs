@@ -69,7 +69,8 @@ pub async fn image(volumes: &Volumes, volume: &VolumeId) -> Result<command_line:
         (true, for_device(), true)
     };
     let (is_exclusive, uses_locks) = (storage.locks_images, storage.locks_images && may_lock);
-    Ok(command_line::Image { path, format, access, is_direct, uses_locks, is_exclusive, aio })
+    let is_local = !storage.entry.is_shared();
+    Ok(command_line::Image { path, format, access, is_direct, uses_locks, is_exclusive, is_local, aio })
 }
 
 #[cfg(test)]

@@ -34,6 +34,9 @@ pub struct Hardware {
     pub has_agent: bool,
     /// Its file systems are frozen for backups and snapshots.
     pub freezes: bool,
+    /// Its local disks pause it after a failed write, unless they have `werror`. Release 0.2.1 did not start VMs so.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_replicable: bool,
 }
 
 impl Hardware {
@@ -53,6 +56,7 @@ impl Hardware {
             has_agent,
             freezes: has_agent
                 && ["freeze-fs", "freeze-fs-on-backup", "guest-fsfreeze"].into_iter().all(may_freeze),
+            is_replicable: true,
         }
     }
 

@@ -171,7 +171,16 @@ async fn host_image(path: PathBuf, format: Option<&str>) -> Result<Image, String
         let access = if kind.is_block_device() { Access::Device } else { Access::File };
         let aio = if kind.is_block_device() { aio::for_device() } else { aio::for_file(&path, has_io_uring) };
         let uses_locks = aio::may_lock(&path);
-        Ok(Image { path, format: Format::Raw, access, aio, is_direct, uses_locks, is_exclusive: true })
+        Ok(Image {
+            path,
+            format: Format::Raw,
+            access,
+            aio,
+            is_direct,
+            uses_locks,
+            is_exclusive: true,
+            is_local: false,
+        })
     })
     .await
 }

@@ -114,6 +114,12 @@ fn reachable_duplicates(pid: u32, path: &Path, file: &File) -> io::Result<Vec<Fi
     })
 }
 
+/// Whether a process has the file open that is now at this path. Blocking.
+pub(crate) fn has_open(pid: u32, path: &Path) -> Result<bool, Error> {
+    let found = File::open(path).and_then(|file| duplicates(pid, path, &file));
+    found.map(|files| !files.is_empty()).map_err(Error::file(path))
+}
+
 /// Duplicates a process's descriptors of `file`.
 fn duplicates(pid: u32, path: &Path, file: &File) -> io::Result<Vec<File>> {
     let (wanted, path) = (file.metadata()?, path.canonicalize()?);

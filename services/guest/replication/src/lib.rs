@@ -48,8 +48,8 @@ pub mod guard {
             eligibility::check_start,
             ops::{
                 guard::{
-                    before_write, check_borrowed, check_monitor, check_move, check_overwrite, check_rollback,
-                    is_copied, reject,
+                    before_move, before_write, check_borrowed, check_monitor, check_overwrite,
+                    check_rollback, is_copied, reject,
                 },
                 resize::grow_copies,
             },

@@ -155,7 +155,7 @@ impl Guests {
             boot_disk_bytes: size.unwrap_or(0),
             failure,
             migration_id: run_state.incoming.unwrap_or(common.migration_id),
-            replicable: vm.as_ref().is_some_and(|vm| vm.replication.is_enabled()),
+            replicable: vm.as_deref().is_some_and(guestd_qemu::replication::is_possible),
             guarded: pid.is_some() && guard::is_guarded(&self.guest_run_dir(vmid)),
             suspended,
             // An empty configuration stands for one that is unreadable or on another node.

@@ -28,7 +28,7 @@ async fn operations_keep_the_replica_true_or_are_rejected() {
         scenarios!(
             Lab::cluster(3),
             [
-                disks_change_only_while_the_vm_is_stopped,
+                a_change_of_the_disks_reaches_the_replica_or_is_rejected,
                 a_disk_grows_on_both_nodes,
                 a_disk_does_not_inherit_the_replica_of_a_larger_one,
                 migrations_in_quick_succession_leave_no_volume_behind,
@@ -41,13 +41,13 @@ async fn operations_keep_the_replica_true_or_are_rejected() {
     }
 }
 
-async fn disks_change_only_while_the_vm_is_stopped(lab: &Lab) {
+async fn a_change_of_the_disks_reaches_the_replica_or_is_rejected(lab: &Lab) {
     let (first, second) = (lab.node(1), lab.node(2));
     create(first, "100", second).await;
     start(first, "100").await;
     let (config, boot) = (qm_line(first, "config 100").await, volume(first, "100", "virtio0").await);
     for line in [
-        "set 100 --virtio1 local:0.004",
+        "set 100 --sata1 local:0.004",
         "set 100 --delete virtio0",
         "disk unlink 100 --idlist virtio0 --force",
         &format!("set 100 --virtio0 {boot},cache=unsafe"),

@@ -128,8 +128,11 @@ fn add_device(vm: &Vm<'_>, disk: &Disk, options: &Properties, device: Options, l
     for name in ["serial", "model", "vendor", "product", "wwn"] {
         device = device.maybe(name, options.get(name).map(percent_decode));
     }
-    for name in ["rerror", "werror"] {
-        device = device.maybe(name, if is_replicated { Some("stop") } else { options.get(name) });
+    // Replication needs the pause after a failed write, and QEMU cannot change that policy while the VM runs.
+    let is_local = disk.image.as_ref().is_some_and(|image| image.is_local);
+    let may_be_replicated = is_local && !drive.is_read_only && drive.slot.bus != Bus::Ide;
+    for (name, default) in [("rerror", None), ("werror", may_be_replicated.then_some("stop"))] {
+        device = device.maybe(name, if is_replicated { Some("stop") } else { options.get(name).or(default) });
     }
     // `quorum` drops discards. Without UNMAP, Linux frees space by WRITE SAME, which reaches both copies.
     let discards = drive.slot.bus == Bus::Scsi && options.get("discard") == Some("on");

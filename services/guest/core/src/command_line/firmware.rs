@@ -82,6 +82,7 @@ fn add_ovmf(vm: &Vm<'_>, line: &mut Line) {
         is_direct: false,
         uses_locks: true,
         is_exclusive: true,
+        is_local: false,
         aio: Aio::Threads,
     };
     let (image, mut node) = match &vm.context.efi_disk {

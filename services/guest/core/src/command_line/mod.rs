@@ -132,6 +132,8 @@ pub struct Image {
     pub uses_locks: bool,
     /// It may have only one writer. Without [`Self::uses_locks`], the start must check that.
     pub is_exclusive: bool,
+    /// It is a volume that only this node has, so a synchronous job may come to replicate it.
+    pub is_local: bool,
     /// The I/O engine of a drive without `aio`.
     pub aio: Aio,
 }

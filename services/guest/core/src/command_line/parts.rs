@@ -84,6 +84,7 @@ pub fn removal(config: &VmConfig, context: &LaunchContext, key: &str) -> Option<
         is_direct: false,
         uses_locks: true,
         is_exclusive: true,
+        is_local: false,
         aio: Aio::Threads,
     };
     disk.image = (disk.drive.medium != Medium::Empty).then_some(any);

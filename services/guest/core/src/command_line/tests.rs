@@ -21,6 +21,7 @@ fn context(config: &VmConfig) -> LaunchContext {
         is_direct: true,
         uses_locks: true,
         is_exclusive: true,
+        is_local: false,
         aio: Aio::Threads,
     };
     let of_volume = |volume: &quorate_formats::guest::VolumeId| {

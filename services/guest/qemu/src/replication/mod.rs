@@ -3,6 +3,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `mod.rs` | `replication.json` in a VM's run directory, and the failures that its events report |
+//! | `switch.rs` | beginning and ending the replication of a running VM |
 //! | `observe.rs` | the core's view of a VM |
 //! | `power.rs` | pausing and resuming, by replication and by everyone else |
 //! | `graph.rs` | attaching and detaching the replica |
@@ -17,12 +18,13 @@ pub mod export;
 pub mod graph;
 pub mod observe;
 pub mod power;
+mod switch;
 pub mod watchdog;
 
 use std::{
     collections::BTreeMap,
-    fs,
     path::{Path, PathBuf},
+    sync::atomic::AtomicBool,
 };
 
 use guest_core::{
@@ -40,6 +42,7 @@ use tokio::sync::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub use self::switch::{check_policy, disable, enable, is_possible};
 use crate::{error::Error, qmp::Qmp, state_file, vm::Vm};
 
 /// The file with [`State`]. It is separate from the run state, which an earlier release would rewrite without it.
@@ -79,7 +82,7 @@ struct Failures {
 #[derive(Debug)]
 pub struct Replication {
     directory: PathBuf,
-    /// `None` unless the VM was started for replication.
+    /// `None` unless the VM is replicated.
     state: Mutex<Option<State>>,
     /// The events are read on demand, so that none is outstanding after a command's response.
     failures: Mutex<Option<(broadcast::Receiver<Event>, Failures)>>,
@@ -91,10 +94,12 @@ pub struct Replication {
     pub changed: Notify,
     /// Cancelled once the VM is to be stopped.
     pub stopping: CancellationToken,
+    /// Set once the driver follows this VM, which it does until QEMU exits.
+    pub is_followed: AtomicBool,
 }
 
 impl State {
-    /// The state of a VM that is about to start.
+    /// The state of a VM whose replication is about to begin.
     pub fn new(disks: BTreeMap<String, String>, volumes: VolumeIdentity, export: Option<Endpoint>) -> Self {
         Self { disks, volumes, export, ..Self::default() }
     }
@@ -128,6 +133,7 @@ impl Replication {
             gate: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             stopping: CancellationToken::new(),
+            is_followed: AtomicBool::new(false),
         }
     }
 
@@ -241,21 +247,6 @@ impl Replication {
 /// The node of a disk's local volume, which has its bitmaps.
 pub fn local_node(key: &str) -> String {
     format!("drive-{key}")
-}
-
-/// Makes a detached VM an ordinary one, after its job has ended. Its disks keep pausing it on an error.
-pub async fn disable(vm: &Vm) -> Result<(), Error> {
-    bitmaps::replace(vm, None).await?;
-    let _gate = vm.replication.gate.lock().await;
-    // A backup restores the action when it ends.
-    if !crate::fleecing::is_active(&nodes(vm).await?) {
-        vm.send("set-action", json!({ "shutdown": "poweroff" })).await?;
-    }
-    let path = vm.directory.join(FILE);
-    fs::remove_file(&path).map_err(Error::file(path))?;
-    *vm.replication.state.lock() = None;
-    *vm.replication.failures.lock() = None;
-    Ok(())
 }
 
 /// The description of each block node, by its name.

@@ -36,7 +36,7 @@ use crate::{
 const KEYS: [&str; 7] = ["target", "mode", "schedule", "rate", "async-efi-tpm", "comment", "disable"];
 /// The longest comment, in bytes, as in Proxmox VE.
 const COMMENT_MAX: usize = 4096;
-/// How long the guest's node may take to report whether the VM needs a restart.
+/// How long the guest's node may take to report the state of the VM.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A guest's records.
@@ -69,6 +69,8 @@ pub(super) struct Change {
     pub(super) job: Job,
     /// The job is new, or becomes synchronous.
     pub(super) begins: bool,
+    /// The replica of the synchronous job moves to another node.
+    pub(super) retargets: bool,
     /// It was disabled or invalid, and runs from now on.
     pub(super) resumes: bool,
     /// The active synchronous job loses `async-efi-tpm`.
@@ -80,12 +82,13 @@ pub(super) async fn set(
     registry: &Registry,
     request: &SetReplicationJobRequest,
 ) -> Result<SetReplicationJobResponse> {
-    let (Change { job, begins, resumes, .. }, owner, mut warnings) =
+    let (Change { job, begins, retargets, resumes, .. }, owner, mut warnings) =
         commit(registry, || plan(registry, request)).await?;
     let id = job.id;
     if !request.check_only {
         let event = match (request.add, request.discard_replica) {
             (true, _) => format!("was added ({}, to node '{}')", job.mode, job.target),
+            (false, _) if retargets => format!("now replicates to node '{}'", job.target),
             (false, true) => format!("may now overwrite the preserved copy on node '{}'", job.target),
             (false, false) if job.is_disabled => "was changed, and is disabled".to_owned(),
             (false, false) => "was changed".to_owned(),
@@ -94,8 +97,8 @@ pub(super) async fn set(
     }
     let mut restart_needed = false;
     if job.mode == Mode::Sync && job.is_active() && (begins || resumes) {
-        match needs_restart(registry, id.vmid, &owner).await {
-            Ok(is_needed) => restart_needed = is_needed,
+        match status(registry, id.vmid, &owner).await {
+            Ok(status) => restart_needed = status.pid != 0 && !status.replicable,
             Err(error) => warnings.push(format!(
                 "node '{owner}' did not report whether the VM needs a restart ({error}); see 'pvesr status'"
             )),
@@ -104,11 +107,10 @@ pub(super) async fn set(
     Ok(SetReplicationJobResponse { id: id.to_string(), warnings, restart_needed })
 }
 
-async fn needs_restart(registry: &Registry, vmid: Vmid, owner: &str) -> Result<bool> {
+async fn status(registry: &Registry, vmid: Vmid, owner: &str) -> Result<api::GuestStatus> {
     let request = api::GetStatusRequest { vmid: vmid.get(), ..Default::default() };
     let mut client = GuestServiceClient::new(peer::channel(registry, owner)?);
-    let status = client.get_status(deadline(request, STATUS_TIMEOUT)).await?.into_inner().status;
-    Ok(status.is_some_and(|status| status.pid != 0 && !status.replicable))
+    Ok(client.get_status(deadline(request, STATUS_TIMEOUT)).await?.into_inner().status.unwrap_or_default())
 }
 
 /// Checks a request. Returns its transaction, with the change, the guest's node and the warnings.
@@ -136,7 +138,7 @@ async fn plan(
         loaded.admit(Intent::Configure, Caller::USER)?;
     }
     let sets = |key: &str| request.entries.iter().any(|it| it.key == key && !it.value.is_empty());
-    if change.begins || change.resumes || change.ends_async_state {
+    if change.begins || change.retargets || change.resumes || change.ends_async_state {
         check_target(registry, job, owner).await?;
         if job.mode == Mode::Sync
             && let Some(obstacle) = eligibility::vote_obstacle(registry, [owner, &job.target]).await
@@ -173,6 +175,11 @@ async fn plan(
             transaction.delete(replication::path(Mode::Scheduled, vmid), Some(scheduled.version));
         }
         Some(Stored { value: SyncRecord { volumes, reusable, ..new }, version: 0 })
+    } else if let Some(Stored { value, version }) = records.sync.as_ref().filter(|_| change.retargets) {
+        let next = next_record(job, &records, request.discard_replica, now())?;
+        let record = next.as_ref().map_or(value, |next| &next.value);
+        check_retarget(registry, id, record).await?;
+        Some(Stored { value: record.retargeted(&job.target, now()), version: *version })
     } else {
         next_record(job, &records, request.discard_replica, now())?
     };
@@ -188,6 +195,25 @@ async fn plan(
     transaction.check(loaded.path(), loaded.version);
     transaction.put(REPLICATION_CFG, config.to_string(), Some(version));
     Ok((transaction, (change, loaded.node, warnings)))
+}
+
+/// Rejects giving up a replica that may be needed. Only a running VM proves that its own copy is good, and fills the new one.
+async fn check_retarget(registry: &Registry, id: JobId, record: &SyncRecord) -> Result<()> {
+    let (primary, replica) = (&record.primary, &record.replica);
+    let is_running = async || status(registry, id.vmid, primary).await.is_ok_and(|status| status.pid != 0);
+    let cause = if record.is_diverged {
+        format!("the copy on node '{replica}' has writes of its own; save them, and add --discard-replica")
+    } else if store::can_minority_commit(registry).await? {
+        "quorum is overridden, so the absent nodes would not learn of it; restore a majority".to_owned()
+    } else if !record.is_partial && !is_running().await {
+        format!(
+            "the VM does not run on node '{primary}', so it may need the copy on node '{replica}'; start it"
+        )
+    } else {
+        return Ok(());
+    };
+    let cause = format!("its target cannot be changed now: {cause}");
+    Err(job_error(id, Code::FailedPrecondition, Reason::ReplicationBusy, cause))
 }
 
 pub(super) fn choose_id(config: &Config, vmid: Vmid, request: &SetReplicationJobRequest) -> Result<JobId> {
@@ -222,14 +248,19 @@ pub(super) fn apply(
     }
     let present = old.as_ref().and_then(|old| present_target(old, id, owner, records));
     let requested = request.entries.iter().rfind(|entry| entry.key == "target").map(|entry| &*entry.value);
-    if let (Some(present), Some(requested)) = (present, requested)
-        && present != requested
+    let retargets = present.zip(requested).is_some_and(|(present, requested)| present != requested);
+    if let Some(present) = present.filter(|_| retargets)
+        && (records.sync.is_none() || old.as_ref().map(mode_of) != Some(Mode::Sync))
     {
         let remedy = "delete it, and create one with the new target";
         return Err(invalid(id, format!("its target is node '{present}', and cannot be changed; {remedy}")));
     }
     let entries = request.entries.iter().map(|ConfigEntry { key, value }| (key.as_str(), value.as_str()));
-    let nodes = present.map(|target| ("target", target)).into_iter().chain([("source", owner)]);
+    let nodes = present
+        .filter(|_| !retargets)
+        .map(|target| ("target", target))
+        .into_iter()
+        .chain([("source", owner)]);
     let job = config.set(id, entries.chain(nodes)).map_err(|cause| invalid(id, cause))?;
     if job.target == owner {
         let cause = format!("the guest is on node '{owner}'; choose another node as the target");
@@ -252,6 +283,7 @@ pub(super) fn apply(
             && !job.allows_async_state
             && active.is_some_and(|old| old.allows_async_state),
         begins,
+        retargets,
         job,
     })
 }

@@ -98,11 +98,22 @@ fn a_rejected_change_has_its_reason() {
         ("", true, "target=hp2;remove_job=full", &none, "REPLICATION_JOB_INVALID"),
         ("", true, "target=hp2", &sync, "REPLICATION_BUSY"),
         ("", true, "target=hp3", &with_scheduled(replicated_at(0)), "REPLICATION_BUSY"),
-        (SYNC, false, "target=hp3", &sync, "REPLICATION_JOB_INVALID"),
+        (SYNC, false, "target=hp1", &sync, "REPLICATION_JOB_INVALID"),
+        (SCHEDULED, false, "target=hp3", &with_scheduled(replicated_at(0)), "REPLICATION_JOB_INVALID"),
         (SYNC, false, "mode=", &sync, "REPLICATION_JOB_INVALID"),
         (&removing, false, "disable=", &none, "REPLICATION_BUSY"),
     ] {
         assert_eq!(reason(set(file, add, entries, records).unwrap_err()), expected, "{file}{entries}");
+    }
+}
+
+#[test]
+fn only_another_node_is_a_new_target_of_a_synchronous_job() {
+    for (entries, target, retargets) in
+        [("target=hp3", "hp3", true), ("target=hp2", "hp2", false), ("rate=1", "hp2", false)]
+    {
+        let (_, change) = set(SYNC, false, entries, &with_sync(current())).unwrap();
+        assert_eq!((change.job.target.as_str(), change.retargets), (target, retargets), "{entries}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -212,9 +212,16 @@ pub fn supervise(replication: &Replication, vm: &Arc<Vm>) {
         replication.drivers.find(vm.vmid).inspect(|driver| driver.wake());
         return;
     }
-    let (driver, vm) = (Driver::of(replication, vm.vmid), vm.clone());
+    follow(Driver::of(replication, vm.vmid), vm.clone());
+}
+
+/// Wakes the driver now and at the events of a replicated VM, and runs the VM's watchdog.
+pub(super) fn follow(driver: Arc<Driver>, vm: Arc<Vm>) {
     let mut events = vm.qmp.subscribe();
     driver.wake();
+    if vm.replication.is_followed.swap(true, Ordering::Relaxed) {
+        return;
+    }
     tokio::spawn(async move {
         let relay = async {
             loop {

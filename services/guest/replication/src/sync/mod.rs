@@ -9,13 +9,14 @@
 //! | `driver.rs` | a guest's state in memory, and its tasks |
 //! | `round.rs`, `actions.rs` | building the core's views; executing its actions |
 //! | `control.rs` | starts, offline writes, suspensions and migrations, for the rest of guestd |
+//! | `live.rs` | beginning and interrupting the replication of a running VM |
 //! | `resync.rs`, `compare.rs`, `blocks.rs` | opening an export and copying to it; comparing the copies; hashing a volume |
 //! | `state_disks.rs` | the copy of the UEFI variables and the TPM's state |
 //! | `local.rs`, `witness.rs` | this node's stamp, marks and saved bitmaps; the proof that its idle copy is unchanged |
 //! | `replica.rs`, `volumes.rs`, `service.rs` | the export; the replica's volumes; `SyncReplicaService` |
 //! | `inspect.rs` | the evidence that the other node asks for |
 //! | `upkeep.rs` | keeping the job, the record and the local state consistent |
-//! | `destroyed.rs` | deleting a replica whose node has missed the guest's deletion |
+//! | `destroyed.rs`, `superseded.rs` | deleting a replica whose node has missed the guest's deletion; one that another node has replaced |
 //! | `eligibility.rs`, `status.rs` | what can be replicated; what `pvesr` shows |
 //! | `ops/` | other operations on a replicated guest |
 
@@ -27,6 +28,7 @@ pub(crate) mod destroyed;
 pub(crate) mod driver;
 pub(crate) mod eligibility;
 mod inspect;
+mod live;
 mod local;
 pub(crate) mod ops;
 pub(crate) mod replica;
@@ -35,6 +37,7 @@ mod round;
 mod service;
 mod state_disks;
 pub(crate) mod status;
+mod superseded;
 pub(crate) mod upkeep;
 mod volumes;
 mod witness;

@@ -278,9 +278,8 @@ fn conclude(step: &Step<'_>, machine: &mut Machine, observed: Option<Observed>) 
     End::Wait(if is_calm { CALM_INTERVAL } else { BUSY_INTERVAL })
 }
 
-/// Turns the VM into one without replication after its job has ended. That is safe, because no node can promote the replica any
-/// more.
-async fn retire(
+/// Turns the VM into one without replication. Its job has ended or its replica is stale, so no node can promote that.
+pub(super) async fn retire(
     driver: &Driver,
     machine: &mut Machine,
     vm: Option<(&Vm, Observed)>,

@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use guestd_qemu::replication::is_possible;
 use quorate_client::Priority;
 use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::replication::JobId;
@@ -134,7 +135,7 @@ impl Driver {
 /// Adds the progress, the failures and the need for a restart, which only the guest's node knows.
 pub(crate) fn describe(replication: &Replication, id: JobId, job: &mut api::ReplicationJob) {
     let vm = replication.registry.vm(id.vmid);
-    job.restart_needed = vm.as_ref().is_some_and(|vm| !vm.replication.is_enabled());
+    job.restart_needed = vm.as_deref().is_some_and(|vm| !is_possible(vm));
     let Some(driver) = replication.drivers.find(id.vmid) else { return };
     let status = driver.status.lock();
     job.restart_needed |= vm.is_some() && status.has_other_volumes;
@@ -179,7 +180,7 @@ pub(crate) async fn run_now(replication: &Replication, id: JobId, wait: bool) ->
         };
         let obstacle = match replication.registry.vm(vmid) {
             None => "a resync needs the running VM; start it",
-            Some(vm) if !vm.replication.is_enabled() || has_other_volumes => {
+            Some(vm) if !is_possible(&vm) || has_other_volumes => {
                 "it was started without this replication; shut it down and start it again"
             }
             Some(_) if wait && driver.settings.lock().is_suspended() => {

@@ -16,8 +16,8 @@ use quorate_types::{GuestKind, Reason, Vmid};
 use replication_core::{Cause, Record, State};
 
 use super::{
-    client, commit, control, destroyed, driver::Driver, inspect, inspect_peer, local, peer_error, replica,
-    round, volumes,
+    client, commit, control, destroyed, driver::Driver, inspect, inspect_peer, live, local, peer_error,
+    replica, round, superseded, volumes,
 };
 use crate::{
     Error, Replication, Result,
@@ -240,12 +240,24 @@ async fn check(driver: &Arc<Driver>) -> Result<bool> {
     let Some(stored) = corrected_record(driver).await?.filter(|stored| has_role(&stored.value)) else {
         // The linearizable read may have delivered a request for deletion, which needs the state that `forget` removes.
         destroyed::delete_replica(driver).await?;
+        if superseded::delete_copy(driver).await? == superseded::Copy::Kept {
+            return Ok(true);
+        }
         return forget(driver, is_owner).await.map(|()| false);
     };
     volumes::inherit(driver, &stored.value, false).await?;
     if stored.value.primary == registry.node && is_owner {
         match job(registry, vmid).await? {
-            Found::Valid(job) if job.removal.is_none() => follow(driver, &job, &stored.value).await?,
+            Found::Valid(job) if job.removal.is_none() => {
+                follow(driver, &job, &stored.value).await?;
+                if job.is_active() {
+                    Box::pin(live::begin(driver)).await.inspect_err(|error| {
+                        if !error.is_rejection(&[Reason::ReplicationBusy]) {
+                            driver.note_failure(error);
+                        }
+                    })?;
+                }
+            }
             Found::Valid(job) => end_job(driver, job.removal == Some(Removal::Full)).await?,
             Found::Absent => end_job(driver, false).await?,
             Found::Invalid => {}

@@ -254,6 +254,7 @@ pub(crate) async fn future_cloud_init_image(
         is_direct: false,
         uses_locks: false,
         is_exclusive: false,
+        is_local: false,
         aio: guest_core::command_line::Aio::Threads,
     })
 }

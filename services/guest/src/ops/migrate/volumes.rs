@@ -25,6 +25,8 @@ pub(super) async fn guest_volumes(guests: &Guests, config: &VmConfig) -> Result<
         let info = match guests.volumes.volume(&volume).await {
             // That of a snapshot or a pending change. A start allocates it.
             Err(VolumeError::VolumeUnknown(_)) if volume.is_cloudinit() => continue,
+            // A detached disk is not replicated, so after a failover it is on the guest's former node.
+            Err(VolumeError::VolumeUnknown(_)) if named.key.starts_with("unused") => continue,
             info => info?,
         };
         volumes.push(GuestVolume { shared: info.shared || named.shared, ..with_sizes(named, info) });

@@ -145,6 +145,13 @@ impl Record {
         Self { volumes, is_partial, min_stamp: None, ..self.next_generation(Cause::OfflineWrite, unix_time) }
     }
 
+    /// The replica moves to another node, which has no copy yet.
+    #[must_use]
+    pub fn retargeted(&self, replica: &str, unix_time: u64) -> Self {
+        let next = self.next_generation(Cause::CopyReplaced, unix_time);
+        Self { replica: replica.to_owned(), reusable: BTreeSet::new(), ..next }
+    }
+
     /// The record with a node renamed; `None` if it does not name that node.
     #[must_use]
     pub fn with_node_renamed(&self, old: &str, new: &str) -> Option<Self> {

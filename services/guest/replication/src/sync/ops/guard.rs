@@ -6,12 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::BoxFuture;
+use guest_core::live;
+use guestd_qemu::replication::check_policy;
 use guestd_registry::{CREATE_LOCK, Error as GuestError, LoadedConfig, Permit, Registry, WriteGuard};
 use quorate_client::Transaction;
 use quorate_daemon::clock::now;
 use quorate_formats::{
     guest::{
         VmConfig, VolumeId,
+        drive::Slot,
         references::{self, Section},
     },
     migration,
@@ -30,6 +33,7 @@ use crate::{
     sync::{
         self,
         control::{self, WritePermit},
+        driver::Driver,
         eligibility, has_qemu,
     },
 };
@@ -58,11 +62,6 @@ fn unsupported(vmid: Vmid, what: &str, remedy: &str) -> Error {
     rejected(vmid, Reason::ReplicationUnsupported, cause)
 }
 
-fn running(vmid: Vmid, key: &str) -> Error {
-    let what = format!("disk {key} of the running VM cannot be added, removed or replaced");
-    unsupported(vmid, &what, "stop the VM first, or delete the job with 'pvesr delete'")
-}
-
 /// Rejects an operation that no replicated VM supports. `what` completes "guest 100: ... while it is replicated".
 pub async fn reject(registry: &Registry, vmid: Vmid, what: &str) -> Result<()> {
     match store::sync_record(registry, vmid, Read::Local).await? {
@@ -71,14 +70,49 @@ pub async fn reject(registry: &Registry, vmid: Vmid, what: &str) -> Result<()> {
     }
 }
 
-/// Rejects the move of a replicated disk of a running VM.
-pub async fn check_move(registry: &Registry, vmid: Vmid, key: &str, volume: &VolumeId) -> Result<()> {
-    match own_record(registry, vmid).await? {
-        Some(stored) if registry.is_running(vmid) && is_replicated(&stored.value, volume) => {
-            Err(running(vmid, key))
-        }
-        _ => Ok(()),
+/// Checks the move of a disk, which turns the configuration `old` into one like `new`, and interrupts the replication of a running
+/// VM for it. The caller holds the guest lock, and locks the configuration before it releases that.
+pub async fn before_move(
+    replication: &Replication,
+    vmid: Vmid,
+    old: &VmConfig,
+    new: &VmConfig,
+) -> Result<()> {
+    let registry = &replication.registry;
+    let Some(stored) = own_record(registry, vmid).await? else { return Ok(()) };
+    check_replicable(registry, vmid, &stored.value, old, new).await?;
+    let changed = changed_disks(registry, vmid, old, new).await?;
+    if !changed.is_empty() && has_qemu(registry, vmid) {
+        interrupt(replication, vmid, &changed, (old, new)).await?;
     }
+    Ok(())
+}
+
+/// Interrupts the replication of a running VM whose replicated disks change, unless it could not begin again without a reboot.
+async fn interrupt(
+    replication: &Replication,
+    vmid: Vmid,
+    changed: &BTreeSet<String>,
+    (old, new): (&VmConfig, &VmConfig),
+) -> Result<()> {
+    let registry = &replication.registry;
+    let (pending, vm) = (pending_disks(registry, vmid, new).await?, registry.vm(vmid));
+    for key in changed {
+        let is_live =
+            Slot::of(key).is_some() && (!pending.contains(key) || live::change_of(new, key).is_some());
+        // A disk that stays in the VM keeps the policy for errors with which it was attached.
+        let stays = [old, &applied(new)].iter().all(|config| config.get(key).is_some());
+        let is_possible = match &vm {
+            Some(vm) if is_live && stays => check_policy(vm, key).await.is_ok(),
+            vm => vm.is_some() && is_live,
+        };
+        if !is_possible {
+            let what =
+                format!("disk {key} of the running VM cannot be added, removed or replaced in this way");
+            return Err(unsupported(vmid, &what, "stop the VM first, or delete the job with 'pvesr delete'"));
+        }
+    }
+    sync::live::interrupt(&Driver::of(replication, vmid)).await
 }
 
 /// Rejects a write to either copy of a replicated volume by anything but its VM.
@@ -260,22 +294,23 @@ async fn admit_disks(
     if disk_lines(old) == disk_lines(new) {
         return Ok(None);
     }
-    let (before, after) = (replicated(registry, vmid, old).await?, replicated(registry, vmid, new).await?);
-    let changed = before.symmetric_difference(&after).next();
-    if let Some((_, key, _)) = changed.filter(|_| has_qemu(registry, vmid)) {
-        return Err(running(vmid, key));
-    }
     check_replicable(registry, vmid, record, old, new).await?;
-    if changed.is_none() {
+    let changed = changed_disks(registry, vmid, old, new).await?;
+    if changed.is_empty() {
         return Ok(None);
     }
-    // This verifies the local copy first: the replica must not be given up for volumes that were replaced.
-    let permit = control::allow_write(replication, vmid).await?;
+    let permit = if has_qemu(registry, vmid) {
+        interrupt(replication, vmid, &changed, (old, new)).await?;
+        None
+    } else {
+        // This verifies the local copy first: the replica must not be given up for volumes that were replaced.
+        Some(control::allow_write(replication, vmid).await?)
+    };
     if let Some(stored) = store::sync_record(registry, vmid, Read::Latest).await? {
         let required = store::selection(registry, vmid, new).await?.required();
         store::put_sync(transaction, vmid, &stored.value.with_volumes(required, now()), stored.version);
     }
-    Ok(Some(permit))
+    Ok(permit)
 }
 
 /// The configuration of the next start.
@@ -286,19 +321,39 @@ pub(crate) fn applied(config: &VmConfig) -> VmConfig {
     next
 }
 
-/// The replicated volumes with their keys, now (`false`) and from the next start on (`true`).
+/// The key and the ID of each replicated volume, now and from the next start on.
 async fn replicated(
     registry: &Registry,
     vmid: Vmid,
     config: &VmConfig,
-) -> Result<BTreeSet<(bool, String, String)>> {
-    let mut all = BTreeSet::new();
-    for (is_next, config) in [(false, config.without_sections()), (true, applied(config))] {
+) -> Result<[BTreeSet<(String, String)>; 2]> {
+    let select = async |config: VmConfig| {
         let volumes = store::selection(registry, vmid, &config).await?.volumes;
         let required = volumes.into_iter().filter(|selected| selected.is_required);
-        all.extend(required.map(|selected| (is_next, selected.key.clone(), selected.id())));
-    }
-    Ok(all)
+        Ok::<_, Error>(required.map(|selected| (selected.key.clone(), selected.id())).collect())
+    };
+    Ok([select(config.without_sections()).await?, select(applied(config)).await?])
+}
+
+/// The keys whose replicated volume differs between two configurations, now or from the next start on.
+async fn changed_disks(
+    registry: &Registry,
+    vmid: Vmid,
+    old: &VmConfig,
+    new: &VmConfig,
+) -> Result<BTreeSet<String>> {
+    let (old, new) = (replicated(registry, vmid, old).await?, replicated(registry, vmid, new).await?);
+    Ok(old.iter().zip(&new).flat_map(|(old, new)| old ^ new).map(|(key, _)| key).collect())
+}
+
+/// The keys whose replicated volume a pending change adds, removes or replaces.
+pub(in crate::sync) async fn pending_disks(
+    registry: &Registry,
+    vmid: Vmid,
+    config: &VmConfig,
+) -> Result<BTreeSet<String>> {
+    let [now, next] = replicated(registry, vmid, config).await?;
+    Ok((&now ^ &next).into_iter().map(|(key, _)| key).collect())
 }
 
 /// The lines of all attached disks, now and from the next start on.

@@ -81,8 +81,10 @@ async fn plan_move(guest: &Admitted<'_>, request: &MoveDiskRequest) -> Result<(V
         GuestKind::Vm => {
             let disk = vm::find(guests, &guest.config, request).await?;
             check_source(guest, request, &disk.volume).await?;
-            guard::check_move(guests, vmid, &disk.key, &disk.volume).await?;
-            Ok((disk.volume.clone(), Plan::Vm(vm::plan(guests, vmid, request, disk).await?)))
+            let (old, plan) = (disk.volume.clone(), vm::plan(guests, vmid, request, disk).await?);
+            let expected = plan.expected_config(vmid, request, &guest.config);
+            guard::before_move(&guests.replication, vmid, &guest.config, &expected).await?;
+            Ok((old, Plan::Vm(plan)))
         }
         GuestKind::Container if guests.is_running(vmid) => Err(RegistryError::Running(vmid.get()).into()),
         GuestKind::Container => {

@@ -80,6 +80,22 @@ pub(super) async fn plan(
     Ok(Plan { disk, bytes, format })
 }
 
+impl Plan {
+    /// The configuration after the move, with a stand-in for the name of the new volume.
+    pub(super) fn expected_config(
+        &self,
+        vmid: Vmid,
+        request: &MoveDiskRequest,
+        config: &VmConfig,
+    ) -> VmConfig {
+        let (key, mut expected) = (&self.disk.key, config.clone());
+        let volume = format!("{}:{vmid}/vm-{vmid}-moved.{}", request.storage, self.format.name());
+        let line = config.get(key).unwrap_or_default();
+        expected.set(key, &line.replacen(&self.disk.volume.to_string(), &volume, 1));
+        expected
+    }
+}
+
 /// Allocates and fills the new volume.
 pub(super) async fn copy(
     guests: &Guests,
