@@ -175,9 +175,13 @@ pub(super) fn ha_status(response: &mut ha::GetStatusResponse, viewer: &Viewer) {
     if !viewer.cluster() {
         const HIDDEN: &str = "the cause involves a guest that you may not audit";
         let mut services = std::mem::take(&mut response.services);
-        for service in services.iter_mut().filter(|service| !viewer.named_guests(&service.reason)) {
-            let summary = service.reason.split_once(": ").filter(|(summary, _)| viewer.named_guests(summary));
-            service.reason =
+        let reasons = services.iter_mut().flat_map(|service| {
+            let verdict = service.protection.as_mut().map(|verdict| &mut verdict.reason);
+            [&mut service.reason, &mut service.unprotected_reason].into_iter().chain(verdict)
+        });
+        for reason in reasons.filter(|reason| !viewer.named_guests(reason)) {
+            let summary = reason.split_once(": ").filter(|(summary, _)| viewer.named_guests(summary));
+            *reason =
                 summary.map_or_else(|| HIDDEN.to_owned(), |(summary, _)| format!("{summary}: {HIDDEN}"));
         }
         *response = ha::GetStatusResponse { services, quorate: response.quorate, ..Default::default() };
@@ -332,10 +336,14 @@ mod tests {
     #[test]
     fn an_ha_reason_names_no_guest_that_the_caller_may_not_audit() {
         let seen = |reason: &str, acl: &str| {
-            let service = ha::Service { sid: "vm:100".into(), reason: reason.into(), ..Default::default() };
+            let protection = Some(ha::Protection { reason: reason.into(), ..Default::default() });
+            let service =
+                ha::Service { sid: "vm:100".into(), reason: reason.into(), protection, ..Default::default() };
             let mut message = ha::GetStatusResponse { services: vec![service], ..Default::default() };
             ha_status(&mut message, &viewer(&format!("acl:1:{acl}:al@pve:PVEAuditor:\n")));
-            message.services.remove(0).reason
+            let service = message.services.remove(0);
+            assert_eq!(service.protection.unwrap().reason, service.reason);
+            service.reason
         };
         for (summary, cause) in [
             (
