@@ -200,14 +200,20 @@ async fn plan(
 /// Rejects giving up a replica that may be needed. Only a running VM proves that its own copy is good, and fills the new one.
 async fn check_retarget(registry: &Registry, id: JobId, record: &SyncRecord) -> Result<()> {
     let (primary, replica) = (&record.primary, &record.replica);
-    let is_running = async || status(registry, id.vmid, primary).await.is_ok_and(|status| status.pid != 0);
+    let is_running =
+        async || status(registry, id.vmid, primary).await.is_ok_and(|status| status.qmp_status == "running");
+    let has_failed = record.unprotected.is_some_and(|it| it.cause == Cause::DiskFailed);
     let cause = if record.is_diverged {
         format!("the copy on node '{replica}' has writes of its own; save them, and add --discard-replica")
     } else if store::can_minority_commit(registry).await? {
         "quorum is overridden, so the absent nodes would not learn of it; restore a majority".to_owned()
+    } else if !record.is_partial && has_failed {
+        format!(
+            "a disk has failed, so the copy on node '{replica}' may be the only good one; check both, and then replace the job"
+        )
     } else if !record.is_partial && !is_running().await {
         format!(
-            "the VM does not run on node '{primary}', so it may need the copy on node '{replica}'; start it"
+            "the VM does not run on node '{primary}', so it may need the copy on node '{replica}'; start or resume it"
         )
     } else {
         return Ok(());

@@ -10,7 +10,7 @@ use guestd_qemu::{
     vm::Vm,
 };
 use guestd_registry::Error as GuestError;
-use quorate_formats::guest::VmConfig;
+use quorate_formats::guest::{VmConfig, drive::Slot};
 use quorate_types::Reason;
 use replication_core::{State, primary::Intent};
 use tokio::time::timeout;
@@ -52,6 +52,11 @@ pub(super) async fn begin(driver: &Arc<Driver>) -> Result<()> {
         let cause = format!("its disk {key} has a pending change; reboot the VM, or revert that change");
         return Err(rejected(vmid, Reason::ReplicationUnsupported, cause));
     }
+    // The guest may still release a disk whose removal was reverted.
+    if let Some(key) = vm.run_state().unfinished_changes.keys().find(|key| Slot::of(key).is_some()) {
+        let cause = format!("the guest has not completed a change of its disk {key}; reboot the VM");
+        return Err(rejected(vmid, Reason::ReplicationUnsupported, cause));
+    }
     let disks = eligibility::disks(registry, vmid, &config).await?;
     let required = store::selection(registry, vmid, &config).await?.required();
     let record = upkeep::corrected_record(driver).await?.map(|stored| stored.value);
@@ -84,7 +89,6 @@ fn is_settled(vm: &Vm, config: &VmConfig) -> bool {
         && state.incoming.is_none()
         && !state.starting
         && !state.paused_by_daemon
-        && state.unfinished_changes.is_empty()
 }
 
 /// Makes the replica stale and the VM an ordinary one, so that its disks can change. The caller holds the guest lock. The upkeep

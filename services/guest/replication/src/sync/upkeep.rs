@@ -251,11 +251,15 @@ async fn check(driver: &Arc<Driver>) -> Result<bool> {
             Found::Valid(job) if job.removal.is_none() => {
                 follow(driver, &job, &stored.value).await?;
                 if job.is_active() {
-                    Box::pin(live::begin(driver)).await.inspect_err(|error| {
-                        if !error.is_rejection(&[Reason::ReplicationBusy]) {
-                            driver.note_failure(error);
+                    match Box::pin(live::begin(driver)).await {
+                        Err(error)
+                            if error.is_retryable() || error.is_rejection(&[Reason::ReplicationBusy]) =>
+                        {
+                            return Err(error);
                         }
-                    })?;
+                        Err(error) => driver.announce_failure(&error),
+                        Ok(()) => {}
+                    }
                 }
             }
             Found::Valid(job) => end_job(driver, job.removal == Some(Removal::Full)).await?,
