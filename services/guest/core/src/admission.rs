@@ -127,7 +127,7 @@ impl Caller {
 }
 
 /// A state of a guest, or of its node, that can stand in an operation's way. Several can hold at once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumIter)]
 pub enum Condition {
     /// Fencing has paused or frozen it.
     Suspended,
@@ -142,6 +142,7 @@ pub enum Condition {
     /// It is a container whose volumes are mounted on the host, whatever its config lock says.
     Mounted,
     /// It has a config lock.
+    #[strum(disabled)]
     Locked(Lock),
     /// A migration has set its config lock, and may be copying its disks.
     Migrating,
@@ -151,12 +152,43 @@ pub enum Condition {
     Protected,
     /// It has a synchronous replica.
     Replicated,
-    /// A task has its volumes, another node holds its lease, or a fenced node may still write to them.
-    VolumesInUse,
     /// It is stopped here and managed by HA, but another node still runs it.
     RunsElsewhere,
+    /// A task has its volumes, another node holds its lease, or a fenced node may still write to them.
+    VolumesInUse,
     /// Its volumes are a replica that has not been reverted to its last complete snapshot since a failover.
     PendingTakeover,
+}
+
+/// The steps of an admission, in their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// Before the configuration is read, so these conditions are reported even without quorum.
+    Node,
+    /// After it is read.
+    Process,
+    /// Within the configuration, by [`check_config`].
+    Config,
+    /// Last, because a takeover reverts volumes, and so must follow every rejection.
+    Volumes,
+}
+
+impl Stage {
+    /// The conditions of this stage, in the order of their declaration. The config locks are not listed.
+    #[must_use]
+    pub fn conditions(self) -> Vec<Condition> {
+        use Condition::*;
+        <Condition as strum::IntoEnumIterator>::iter()
+            .filter(move |condition| {
+                self == match condition {
+                    Suspended | NetworkTrial | Managed | Listed | Mounted => Self::Node,
+                    Running => Self::Process,
+                    Locked(_) | Migrating | Template | Protected => Self::Config,
+                    Replicated | RunsElsewhere | VolumesInUse | PendingTakeover => Self::Volumes,
+                }
+            })
+            .collect()
+    }
 }
 
 /// The config locks that the table distinguishes.

@@ -13,7 +13,7 @@ mod reservation;
 #[cfg(test)]
 mod tests;
 
-use guest_core::admission::{Condition, Verdict, check_config, verdict};
+use guest_core::admission::{Condition, Stage, Verdict, check_config, verdict};
 use guestd_fencing::HaState;
 use guestd_registry::{Clearance, GuestLock, LoadedConfig, WriteAccess, lease};
 use guestd_replication::guard;
@@ -170,20 +170,18 @@ impl<'a> Request<'a> {
 
     /// Examines the conditions that are reported even without quorum.
     async fn examine_node(&mut self) -> Result<(), Error> {
-        use Condition::{Listed, Managed, Mounted, NetworkTrial, Running, Suspended};
         // The start of a running guest neither waits for a trial nor is passed on to HA.
         if matches!(self.intent, Intent::Start | Intent::Restart) {
-            self.examine(&[Running]).await?;
+            self.examine(&Stage::Process.conditions()).await?;
         }
-        self.examine(&[Suspended, NetworkTrial, Managed, Listed, Mounted]).await
+        self.examine(&Stage::Node.conditions()).await
     }
 
-    /// Examines the other conditions. A takeover reverts volumes, so it comes after every rejection.
+    /// Examines the other conditions.
     async fn examine_guest(&mut self, loaded: &LoadedConfig) -> Result<Clearance, Error> {
-        use Condition::{PendingTakeover, Replicated, Running, RunsElsewhere, VolumesInUse};
-        self.examine(&[Running]).await?;
+        self.examine(&Stage::Process.conditions()).await?;
         let clearance = loaded.admit(self.intent, self.caller)?;
-        self.examine(&[Replicated, RunsElsewhere, VolumesInUse, PendingTakeover]).await?;
+        self.examine(&Stage::Volumes.conditions()).await?;
         Ok(clearance)
     }
 
