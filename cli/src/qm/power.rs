@@ -24,10 +24,12 @@ use crate::{
 const START: Duration = Duration::from_secs(60);
 /// Time that a machine has to switch itself off.
 const SHUTDOWN: Duration = Duration::from_secs(60);
-/// The further time for the response, which includes the two phases of a hookscript.
-const ANSWER: Duration = Duration::from_secs(20 + 2 * start_timeout::HOOK.as_secs());
-/// Timeout of a stop, which may first have to find out that a storage hangs, and runs two phases of a hookscript.
-const STOP: Duration = Duration::from_secs(60 + 2 * start_timeout::HOOK.as_secs());
+/// A stop waits for the hookscript of a start that is under way, and then runs two phases of its own.
+const HOOKS_SECONDS: u64 = start_timeout::PRE_START_HOOK.as_secs() + 2 * start_timeout::HOOK.as_secs();
+/// The further time for the response.
+const ANSWER: Duration = Duration::from_secs(20 + HOOKS_SECONDS);
+/// Timeout of a stop, which may first have to find out that a storage hangs.
+const STOP: Duration = Duration::from_secs(60 + HOOKS_SECONDS);
 /// Time for the start of a container. After a crash, multiple mount protection delays the mount of each volume.
 const CONTAINER_START: Duration = Duration::from_secs(180);
 
