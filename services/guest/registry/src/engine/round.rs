@@ -123,7 +123,7 @@ impl<S: Steps> Round<'_, S> {
         self.report.kept = offline(registry, volumes).await;
         for volume in volumes {
             let is_offline = self.report.kept.iter().any(|(offline, _)| offline == volume);
-            // Once the guest can migrate, a node of release 0.2.0 may reuse the name of a missing volume.
+            // A missing volume is settled before the guest is unlocked, so that its name is free for a new one.
             if !is_offline
                 && !has_fixed_name(volume)
                 && !matches!(registry.volumes.volume(volume).await, Err(VolumeError::VolumeUnknown(_)))

@@ -41,7 +41,7 @@ pub(crate) async fn start_incoming(
     let _admitted = admit_incoming(guests, vmid).await?;
     let had_qcow2_variables = mirror_targets::has_qcow2_variables(&config);
     map_volumes(&mut config, &request.volumes)?;
-    // A source of release 0.1.0 sends only the machine type, which then selects that release's hardware.
+    // A VM with the hardware of release 0.1.0 has only a machine type, which then selects that hardware.
     let machine = Some(request.machine).filter(|name| !name.is_empty());
     let resumed = machine.map(|machine| Running { machine, ..Running::read(&config).unwrap_or_default() });
     let ha = guests.fencing.state_of(vmid).await?;
