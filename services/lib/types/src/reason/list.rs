@@ -429,7 +429,7 @@ reasons! {
         GuestIoError = "GUEST_IO_ERROR": "A read or write on a disk of a running VM has failed, or a container's file system has errors.",
         GuestPaused = "GUEST_PAUSED": "A VM is paused because of a fault, or its QEMU does not respond.",
         GuestSuspended = "GUEST_SUSPENDED": "Fencing has suspended an HA guest.",
-        GuestUnprotected = "GUEST_UNPROTECTED": "A synchronously replicated VM has no replica that HA could promote.",
+        GuestUnprotected = "GUEST_UNPROTECTED": "HA could not restart a guest on another node, or a replicated VM has no usable replica.",
         HaConfigNotInForce = "HA_CONFIG_NOT_IN_FORCE": "An HA file has a syntax error or unsupported entries.",
         HaGuestBlocked = "HA_GUEST_BLOCKED": "HA cannot start or recover a guest.",
         HaGuestError = "HA_GUEST_ERROR": "An HA guest is in the error state.",
