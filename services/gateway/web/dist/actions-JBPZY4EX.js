@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-IAZBXZPS.js";import"./chunk-SFOW2JH2.js";import"./chunk-JBUBTC4F.js";import"./chunk-SPXT5NJ4.js";import"./chunk-5NHPDVRA.js";import"./chunk-PMQU3OGF.js";import"./chunk-SR6OAPYY.js";import"./chunk-XSQZ2YQI.js";import"./chunk-DIONJF26.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{c as NodeActions,b as nodeMenu,a as startMaintenance};

@@ -1,1 +1,0 @@
-import{B as p,i as e,n}from"./chunk-5NHPDVRA.js";import{b as r}from"./chunk-SR6OAPYY.js";var m=t=>({node:o})=>o.state===r.OFFLINE?e(p,{title:`${o.name} is offline`,icon:"node"}):e(t,{node:o.name},o.name),a=({query:t})=>e(n,{icon:"refresh",onClick:t.reload,children:"Reload"});export{m as a,a as b};
