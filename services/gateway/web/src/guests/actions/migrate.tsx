@@ -38,7 +38,7 @@ import "./actions.css";
 import { storageOption, writableStorages } from "./choices.js";
 import { EjectOffer } from "./eject.js";
 import type { GuestDialogProps } from "./menu.js";
-import { afterChecks, migration, usePreflight } from "./preflight.js";
+import { migration, usePreflight } from "./preflight.js";
 import { GUEST_ERRORS, idOf, migrationOf, titleOf } from "./rules.js";
 
 const freeMemory = ({ usage }: NodeResource) => Number(usage ? usage.memoryBytes - usage.memoryUsedBytes : 0);
@@ -88,13 +88,11 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
     errors: GUEST_ERRORS,
     submit: async ({ target, storage }) => {
       const title = `Migrate ${titleOf(guest)} to ${target}`;
-      const task = await afterChecks(guest.vmid, () =>
-        startTask(
+      const task = await startTask(
           title,
           (options) => guestClient(MigrationService, guest).migrate(migration(guest, target, storage), options),
           { errors: GUEST_ERRORS },
-        ),
-      );
+        );
       if (!task.upid) return;
       setStarted(task);
       return false;

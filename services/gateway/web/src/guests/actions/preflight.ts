@@ -24,16 +24,6 @@ export function migration(guest: GuestResource, target: string, targetStorage = 
   };
 }
 
-/** The last request of each guest. On a node of an earlier release, a check locks its guest against other checks and migrations. */
-const pending = new Map<number, Promise<unknown>>();
-
-/** Runs `work` after the guest's earlier checks. */
-export function afterChecks<T>(vmid: number, work: () => Promise<T>): Promise<T> {
-  const result = (pending.get(vmid) ?? Promise.resolve()).then(work, work);
-  pending.set(vmid, result);
-  return result;
-}
-
 async function check(guest: GuestResource, target: string, storage: string): Promise<string[]> {
   try {
     const { obstacles } = await client(MigrationService).check(
@@ -66,7 +56,7 @@ export function usePreflight(
     if (!next || current || !isEnabled) return;
     const key = keyOf(next);
     setCurrent(next);
-    void afterChecks(guest.vmid, () => check(guest, next, next === selected ? storage : "")).then((obstacles) => {
+    void check(guest, next, next === selected ? storage : "").then((obstacles) => {
       setResults((old) => new Map(old).set(key, obstacles));
       setCurrent("");
     });
