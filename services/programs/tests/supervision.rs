@@ -19,7 +19,7 @@ use tokio::process::{Child, Command};
 /// A daemon that stops at SIGTERM or at the end of its standard input, and writes down when it does.
 const DAEMON: &str = "#!/bin/sh
 name=$(basename \"$0\")
-trap 'echo $name >> \"$2/stopped\"; exit 0' TERM
+trap 'echo $name >> \"$2/stopped\"; exit 0' INT TERM
 echo $name >> \"$2/started\"
 exec 3<&0
 cat <&3 > /dev/null &
