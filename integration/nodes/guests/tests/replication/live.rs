@@ -4,12 +4,19 @@ use std::fs;
 
 use cluster_tests::{Lab, scenarios, wait};
 use guest_tests::{done, has_qemu, pid, qm_line, run_ok, run_refused};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use playground::Node;
 use quorate_formats::replication::sync::State;
 
 use super::{
     copies::{assert_block, assert_protected, destroy, files, path, start, volume, wait_for_files},
-    fixture::{Replicated, assert_has_acknowledged, create, create_vm, disk, record, wait_for, writes},
+    fixture::{
+        Replicated, assert_has_acknowledged, create, create_vm, disk, export_pid, record, wait_for,
+        wait_for_record, writes,
+    },
 };
 
 async fn pvesr(node: &Node, line: &str) -> String {
@@ -61,10 +68,10 @@ async fn a_job_begins_ends_and_begins_again(lab: &Lab) {
     assert_eq!(pid(node, "100").await, qemu);
 
     // The VM must pause for a failed replica and stop cleanly, like one that was started with its job.
-    let export = super::fixture::export_pid(lab.node(3), "100").unwrap();
+    let export = export_pid(lab.node(3), "100").expect("the replica is exported");
     let before = record(node, "100").await;
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(export), nix::sys::signal::Signal::SIGKILL).unwrap();
-    super::fixture::wait_for_record(node, "100", "the replica has caught up", |record| {
+    kill(Pid::from_raw(export), Signal::SIGKILL).expect("it exists");
+    wait_for_record(node, "100", "the replica has caught up", |record| {
         record.sequence > before.sequence && record.state == State::Current
     })
     .await;
@@ -80,7 +87,7 @@ async fn a_job_does_not_begin_on_a_volume_that_was_replaced(lab: &Lab) {
     create_vm(node, "101").await;
     qm_line(node, "start 101").await;
     let (image, copy) = (disk(node, "101"), disk(node, "101").with_extension("new"));
-    fs::copy(&image, &copy).and_then(|_| fs::rename(&copy, &image)).unwrap();
+    fs::copy(&image, &copy).and_then(|_| fs::rename(&copy, &image)).expect("the storage is writable");
 
     pvesr(node, "create-local-job 101-0 hp2 --mode sync").await;
     wait::until("the job names the disk", async || {
@@ -95,7 +102,7 @@ async fn a_job_does_not_begin_on_a_volume_that_was_replaced(lab: &Lab) {
 async fn disks_are_added_moved_and_detached(lab: &Lab) {
     let (first, second) = (lab.node(1), lab.node(2));
     for node in [first, second] {
-        fs::create_dir_all(node.root().as_path().join("srv/other")).unwrap();
+        fs::create_dir_all(node.root().as_path().join("srv/other")).expect("the storage is writable");
     }
     run_ok(first, "pvesm", &["add", "dir", "other", "--path", "/srv/other", "--content", "images"]).await;
     create(first, "102", second).await;
@@ -123,10 +130,10 @@ async fn disks_are_added_moved_and_detached(lab: &Lab) {
 
     // After a failover, the detached disk is on the other node only.
     let aside = path(first, &added).with_extension("aside");
-    fs::rename(path(first, &added), &aside).unwrap();
+    fs::rename(path(first, &added), &aside).expect("the storage is writable");
     qm_line(first, "migrate 102 hp2 --online").await;
     assert_protected(second, first, "102").await;
-    fs::rename(&aside, path(first, &added)).unwrap();
+    fs::rename(&aside, path(first, &added)).expect("the storage is writable");
     qm_line(second, "migrate 102 hp1 --online").await;
     assert_protected(first, second, "102").await;
     assert_block(first, &volume(first, "102", "unused0").await, 3, 7);
@@ -143,8 +150,8 @@ async fn the_old_copy_is_deleted_only_after_the_new_one_is_current(lab: &Lab) {
     start(primary, vmid).await;
 
     // A foreign volume of the same name keeps the new replica from becoming current.
-    fs::create_dir_all(disk(third, vmid).parent().unwrap()).unwrap();
-    fs::write(disk(third, vmid), [7; 512]).unwrap();
+    fs::create_dir_all(disk(third, vmid).parent().expect("a directory")).expect("the storage is writable");
+    fs::write(disk(third, vmid), [7; 512]).expect("the storage is writable");
     pvesr(primary, "update 103-0 --target hp3").await;
     wait::until("the job names the volume", async || {
         let status = pvesr(primary, "status --guest 103 -o json").await;
@@ -154,7 +161,7 @@ async fn the_old_copy_is_deleted_only_after_the_new_one_is_current(lab: &Lab) {
     writes(primary, vmid).await;
     assert_eq!(files(replica, vmid).len(), 1);
 
-    fs::remove_file(disk(third, vmid)).unwrap();
+    fs::remove_file(disk(third, vmid)).expect("the storage is writable");
     assert_protected(primary, third, vmid).await;
     wait_for_files(replica, vmid, 0).await;
     assert_has_acknowledged(primary, third, vmid);
