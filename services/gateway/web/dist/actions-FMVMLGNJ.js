@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-RYBVJ6A6.js";import"./chunk-SFOW2JH2.js";import"./chunk-DSSUDHIL.js";import"./chunk-Q6WVMSXB.js";import"./chunk-7PQM6MYT.js";import"./chunk-PMQU3OGF.js";import"./chunk-FNCMINN3.js";import"./chunk-TH7HRJXN.js";import"./chunk-DIONJF26.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{c as NodeActions,b as nodeMenu,a as startMaintenance};

@@ -1,1 +1,0 @@
-import{a}from"./chunk-KDTF6UKH.js";import"./chunk-TWI67JWI.js";import"./chunk-D7BQYIFG.js";import"./chunk-3YJTU3VB.js";import"./chunk-Q6WVMSXB.js";import"./chunk-7PQM6MYT.js";import"./chunk-FNCMINN3.js";import"./chunk-TH7HRJXN.js";import"./chunk-DIONJF26.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as HaBadge};

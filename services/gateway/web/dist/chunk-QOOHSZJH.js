@@ -1,1 +1,0 @@
-import{x as t}from"./chunk-FNCMINN3.js";import{h as u}from"./chunk-DIONJF26.js";function c(r){let e=u(void 0),n=t(r);return(e.current?.vmid!==r||n&&n.incarnation===e.current.incarnation)&&(e.current=n),e.current}export{c as a};

@@ -1,1 +1,0 @@
-import{b as a,c as b,d as c,e as d}from"./chunk-3FIV5C4D.js";import"./chunk-TH7HRJXN.js";import"./chunk-DIONJF26.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{b as begin,a as challenge,c as finish,d as resume};

@@ -1,0 +1,1 @@
+import{b as a,c as b,d as c,e as d}from"./chunk-HT2MG3A7.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{b as begin,a as challenge,c as finish,d as resume};
