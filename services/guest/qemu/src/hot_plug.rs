@@ -74,7 +74,8 @@ pub async fn addition(
         context.host.bridge_mtus =
             bridges::check(vm.vmid, &context.nics, &settings::implemented(config)).await?;
     }
-    Ok(planned::addition(&super::withheld::limit_running(config, vm), &context, key)?)
+    let limited = super::withheld::limit_running(config, &mut context.disks, vm);
+    Ok(planned::addition(&limited, &context, key)?)
 }
 
 /// A configuration with only this key.

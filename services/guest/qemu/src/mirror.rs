@@ -273,7 +273,7 @@ async fn reopen(
 ) -> Result<(), Error> {
     let key = placeholder.rsplit('-').next().unwrap_or_default();
     // The move may have changed the format, and with it the options that are safe.
-    let drives = drive::drives(&withheld::limit_running(config, vm))?;
+    let drives = drive::drives(&withheld::limit_running(config, &mut [], vm))?;
     let drive = drives.into_iter().find(|drive| drive.slot.to_string() == key);
     let Some((drive, volume)) = drive.as_ref().and_then(|drive| Some((drive, drive.volume()?))) else {
         return Err(KeyError::new(key, "the disk was removed during its move; stop the VM").into());

@@ -51,7 +51,7 @@ impl Plan {
         volumes: &Volumes,
         vmid: Vmid,
         config: &VmConfig,
-        disks: Vec<Disk>,
+        mut disks: Vec<Disk>,
         nics: Vec<Nic>,
         (resumed, is_incoming): (Option<Running>, bool),
         replication: Option<replication::State>,
@@ -76,6 +76,7 @@ impl Plan {
         };
         let directory = volumes.storages.node.guest_run_dir(vmid);
         let (efi_disk, efi_disk_is_padded) = efi_disk(volumes, vmid, &settings).await?;
+        let limited = withheld::limit(config, &mut disks).await;
         let context = LaunchContext {
             vmid,
             directory,
@@ -88,8 +89,7 @@ impl Plan {
             is_incoming,
             replicated: replication.as_ref().map(replication::State::replicated).unwrap_or_default(),
         };
-        let launch =
-            command_line::build(&withheld::limit(config).await, &context).map_err(Error::setting(vmid))?;
+        let launch = command_line::build(&limited, &context).map_err(Error::setting(vmid))?;
         let hardware = launch.running.map(|running| Hardware::new(running, &settings, &context));
         let tpm = tpm::State::of(volumes, vmid, &settings).await?;
         let directories = virtiofs::plan(&volumes.storages, vmid, &settings).await?;

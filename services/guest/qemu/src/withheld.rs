@@ -3,6 +3,7 @@
 //! A guest cannot see an I/O thread, so its hardware is the same without one. An IDE or SATA disk without `discard` does not
 //! announce TRIM, so the guest sends none. Other disks accept discards either way, and ignore them.
 
+use guest_core::command_line::Disk;
 use quorate_formats::{
     guest::{
         VmConfig,
@@ -85,23 +86,26 @@ pub async fn can_trim_hang() -> bool {
     host::qemu_version().await.is_some_and(|version| Fault::DrainDuringTrimDeadlocks.affects(&version))
 }
 
-/// The configuration from which to build a command line.
-pub(crate) async fn limit(config: &VmConfig) -> VmConfig {
-    without(config, withheld(config).await)
+/// The configuration from which to build a command line. The block nodes take their options from `disks`, which change too.
+pub(crate) async fn limit(config: &VmConfig, disks: &mut [Disk]) -> VmConfig {
+    without(config, disks, withheld(config).await)
 }
 
 /// The same for the QEMU that runs a VM, which can be older than the installed one.
-pub(crate) fn limit_running(config: &VmConfig, vm: &Vm) -> VmConfig {
-    without(config, of_version(config, vm.qmp.version()))
+pub(crate) fn limit_running(config: &VmConfig, disks: &mut [Disk], vm: &Vm) -> VmConfig {
+    without(config, disks, of_version(config, vm.qmp.version()))
 }
 
-fn without(config: &VmConfig, options: Vec<(&str, &Trigger)>) -> VmConfig {
+fn without(config: &VmConfig, disks: &mut [Disk], options: Vec<(&str, &Trigger)>) -> VmConfig {
     let mut limited = config.clone();
     for (key, trigger) in options {
         let off = property::replace_values(limited.get(key).unwrap_or_default(), |part| {
             (part.key == Some(trigger.option)).then(|| trigger.off.to_owned())
         });
         limited.set(key, &off);
+        for disk in disks.iter_mut().filter(|disk| disk.drive.slot.to_string() == key) {
+            disk.drive.options.set(trigger.option, trigger.off);
+        }
     }
     limited
 }
