@@ -303,8 +303,10 @@ async fn imported_users_have_exactly_their_rights_and_pveum_changes_them() {
     let al = Session::log_in(node, "al@example.org").await.unwrap();
     assert_eq!(visible(&al).await, [100]);
     assert!(ok("user token add al@example.org t --privsep 0").await.contains("al@example.org@pve!t"));
+    let table = ok("user token permissions al@example.org t --path /vms/100 --noborder 1").await;
     assert!(
-        ok("user token permissions al@example.org t --path /vms/100").await.contains("/vms/100  VM.Audit")
+        table.lines().any(|line| line.split_whitespace().take(2).eq(["/vms/100", "VM.Audit"])),
+        "{table}"
     );
     for (line, reason) in [
         ("pool modify test --vms 100", "ACCESS_ENTRY_IN_USE"),

@@ -245,11 +245,13 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
     cli::put(first, "storage.cfg", STORAGE).await;
     pct(first, &["reboot", ID]).await;
     let mut init = protected(first, 0).await;
-    let said = run(first, "ha-manager", &["status"]).await;
-    assert!(
-        said.ok && !said.err.contains("killed instead") && !said.err.contains("is unprotected"),
-        "{said:?}"
-    );
+    // The verdict also depends on the other nodes' periodic reports of their bridges.
+    wait::until("it is protected", async || {
+        let said = run(first, "ha-manager", &["status"]).await;
+        assert!(said.ok && !said.err.contains("killed instead") && !said.err.contains("damage"), "{said:?}");
+        if said.err.contains("is unprotected") { Err(said.err) } else { Ok(()) }
+    })
+    .await;
     let doctor = cli::pvecm(node, &["doctor", "-o", "json"]).await;
     assert!(doctor.out.contains("warnings") && !doctor.out.contains("WATCHDOG_MISSING"), "{doctor:?}");
     refused(first, &["destroy", ID], "HA_MANAGED").await;
