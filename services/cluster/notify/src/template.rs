@@ -119,7 +119,7 @@ fn check(element: &TemplateElement, depth: usize, secrets: &Secrets) -> Result<(
         match parameter {
             Parameter::Subexpression(inner) => check(&inner.element, depth + 3, secrets)?,
             Parameter::Path(Path::Relative((_, path))) => {
-                let (root, name) = path.split_once('.').unwrap_or((path, ""));
+                let (root, name) = path.split_once('.').unwrap_or((path.as_str(), ""));
                 if root == "secrets"
                     && !name.is_empty()
                     && !secrets.contains_key(name.trim_matches(['[', ']']))
