@@ -27,9 +27,10 @@ const ROWS: &[Row<'_>] = &[
     },
     Row {
         id: "GUEST_UNPROTECTED",
-        reason: "VM 112",
-        node: 3,
-        fault: "pvesr create-local-job 112-0 hp3 --mode sync",
+        reason: "its disk virtio1 has a pending change",
+        node: 1,
+        // A job cannot begin while a disk waits for the next start.
+        fault: "qm set 112 --hotplug 0; qm set 112 --virtio1 local:0.004; pvesr create-local-job 112-0 hp3 --mode sync",
         remedy: &[Manual("run 'qm reboot 112'", "qm stop 112; qm start 112")],
     },
     Row {

@@ -237,7 +237,7 @@ async fn choose(
     let is_detached = observed.is_some_and(|observed| observed.vm.graph == Graph::Detached);
     let has_other_volumes =
         record.zip(open_volumes.as_ref()).is_some_and(|(record, open)| !open.keys().eq(&record.volumes));
-    step.driver.status.lock().has_other_volumes = has_other_volumes;
+    step.driver.status.lock().needs_restart = has_other_volumes;
     let is_suspended = step.driver.settings.lock().is_suspended()
         || has_other_volumes
         || record.is_some_and(|record| record.is_diverged)

@@ -36,8 +36,8 @@ pub(super) struct Status {
     failures: u32,
     error: String,
     log: VecDeque<String>,
-    /// The running VM was started with other volumes than the record has.
-    pub(super) has_other_volumes: bool,
+    /// The running VM has other volumes than the record, or its replication could not begin.
+    pub(super) needs_restart: bool,
     pub(super) missing_snapshots: Vec<String>,
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn describe(replication: &Replication, id: JobId, job: &mut api::Repl
     job.restart_needed = vm.as_deref().is_some_and(|vm| !is_possible(vm));
     let Some(driver) = replication.drivers.find(id.vmid) else { return };
     let status = driver.status.lock();
-    job.restart_needed |= vm.is_some() && status.has_other_volumes;
+    job.restart_needed |= vm.is_some() && status.needs_restart;
     job.progress =
         status.progress.clone().filter(|_| vm.is_some() && job.state() == api::ReplicationState::Syncing);
     (job.failures, job.error) = (status.failures, status.error.clone());
@@ -174,13 +174,13 @@ pub(crate) async fn run_now(replication: &Replication, id: JobId, wait: bool) ->
         if record.is_diverged {
             return Err(super::refused(vmid, &replication_core::Error::Diverged { node: record.replica }));
         }
-        let (error, has_other_volumes) = {
+        let (error, needs_restart) = {
             let status = driver.status.lock();
-            ((status.failures > failures).then(|| status.error.clone()), status.has_other_volumes)
+            ((status.failures > failures).then(|| status.error.clone()), status.needs_restart)
         };
         let obstacle = match replication.registry.vm(vmid) {
             None => "a resync needs the running VM; start it",
-            Some(vm) if !is_possible(&vm) || has_other_volumes => {
+            Some(vm) if !is_possible(&vm) || needs_restart => {
                 "it was started without this replication; shut it down and start it again"
             }
             Some(_) if wait && driver.settings.lock().is_suspended() => {

@@ -257,7 +257,10 @@ async fn check(driver: &Arc<Driver>) -> Result<bool> {
                         {
                             return Err(error);
                         }
-                        Err(error) => driver.announce_failure(&error),
+                        Err(error) => {
+                            driver.status.lock().needs_restart = true;
+                            driver.announce_failure(&error);
+                        }
                         Ok(()) => {}
                     }
                 }
