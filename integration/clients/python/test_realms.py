@@ -30,7 +30,8 @@ class Realms(unittest.TestCase):
         cls.home = Path(cls.cluster.dir)
         cls.tls = ssl.create_default_context(cafile=cls.cluster.credentials("hp1")["ca"])
         cls.tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        people = [person("al", "givenName: Al: 100%\nmail: al@example.org"), person("bo"), person("in:valid"), person("jörg")]
+        people = [person("al", "givenName: Al: 100%\nmail: al@example.org"), person("bo")]
+        people += [person("in:valid"), person("jörg")]
         people += [person(f"u{number}") for number in range(450)]
         groups = [group("ops", "al", "bo"), group("all-eu", "al"), group("mixed", "al")]
         cls.directory = Directory(undo, cls.home / "slapd", people + groups)

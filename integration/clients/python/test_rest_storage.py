@@ -277,7 +277,8 @@ class StoragesBackupsAndHa(unittest.TestCase):
         self.addCleanup(self.pvesh, f"delete {LOCAL}/content/{archive['volid']}")
         path = self.cluster.on("hp2", f"pvesm path {archive['volid']}").strip()
         self.cluster.catch_up("hp1")
-        self.assertRaisesRegex(AssertionError, "add '--at hp2'", self.cluster.on, "hp1", f"qmrestore {path} 111 --force")
+        with self.assertRaisesRegex(AssertionError, "add '--at hp2'"):
+            self.cluster.on("hp1", f"qmrestore {path} 111 --force")
         self.cluster.on("hp1", f"qmrestore {archive['volid']} 111 --force --at hp2")
 
     def test_backup_jobs_are_edited(self):

@@ -114,7 +114,8 @@ class System(unittest.TestCase):
         self.fails(500, "Malformed line 1", "apt/update")
 
     def test_2_each_route_needs_its_privilege(self):
-        for path in ("services", "disks/list", "apt/update", "apt/versions", "apt/repositories", "journal", "syslog", "report"):
+        packages = ("apt/update", "apt/versions", "apt/repositories")
+        for path in ("services", "disks/list", *packages, "journal", "syslog", "report"):
             self.fails(403, "Sys", path, role="PVEVMUser")
         self.fails(403, "Sys.Audit", "disks/smart", role="PVEVMUser", disk="x")
         for path in ("journal", "syslog", "report"):

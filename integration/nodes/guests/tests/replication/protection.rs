@@ -2,6 +2,10 @@
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{done, ha, has_qemu, pid, qm_line, run, run_ok, run_refused, status_is};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use playground::Node;
 use quorate_formats::replication::sync::State;
 
@@ -46,11 +50,16 @@ async fn one_command_protects_a_running_vm_and_a_failover_loses_no_write() {
     fixture::writes(primary, "100").await;
     assert_eq!(pid(primary, "100").await, qemu, "it has not rebooted");
 
+    // The guest's output is lost with its node, so it is read from the frozen VM.
+    kill(Pid::from_raw(qemu), Signal::SIGSTOP).expect("the VM runs");
+    let acknowledged = fixture::acknowledged(primary, "100");
     primary.kill(None).await.expect("it is killed");
     service_shows(replica, "it is recovered", |it| it["node"] == replica.name() && it["state"] == "started")
         .await;
     status_is(replica, "100", "running").await;
-    fixture::assert_has_acknowledged(primary, replica, "100");
+    assert!(
+        !acknowledged.is_empty() && acknowledged.is_subset(&fixture::blocks(&fixture::disk(replica, "100")))
+    );
     fixture::writes(replica, "100").await;
 
     let removed = run(replica, "ha-manager", &["remove", "vm:100"]).await;
