@@ -146,7 +146,7 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
     fields: { HA_GROUP_UNKNOWN: "group" },
     submit: async ({ vmid, failback, replica, asyncState, ...values }) => {
       const settings = changes(stored, { ...values, failback: failback ? "1" : "0" });
-      // Before HA starts the VM, which is replicated only from its next start.
+      // The job comes first, because it has options that HA does not take.
       if (replica) {
         await addJob(guest ?? { vmid: Number(vmid) }, syncJob(replica, asyncState));
         form.set("replica", "");
