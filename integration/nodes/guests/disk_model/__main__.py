@@ -174,6 +174,9 @@ class Run:
         cluster.eventually(lambda: self.check_archives(node, command.archive, outcome == "done"))
         if is_full:
             self.restart_failed_containers()
+        # The monitor's writes do not wait while a replica is being attached, as a guest's do. They fail without a trace.
+        if self.replicas:
+            self.replicas.synchronize(self.world)
         self.write(vmid)
         if self.replicas:
             self.replicas.check(self.world)

@@ -2,6 +2,7 @@
 
 import json
 from collections import Counter
+from functools import partial
 from typing import Any
 
 from .cluster import BLOCK, Cluster, Mismatch, sections, volumes
@@ -36,13 +37,10 @@ class Replicas:
                 raise Mismatch(f"guest {vmid} gets no job: {errors}")
 
     def check(self, world: World) -> None:
-        """A VM that was started with its job must become protected, and a current replica must have every write."""
+        """A current replica must have every write."""
         cluster = self.cluster
         for vmid in sorted(cluster.replicated):
             guest = world.guests[vmid]
-            state = cluster.directory / guest.node / f"run/quorate/guests/{vmid}/replication.json"
-            if guest.is_running and state.exists():
-                self.synchronize(vmid, guest.node)
             record = self.record(vmid, guest.node)
             if record["primary"] != guest.node:
                 raise Mismatch(f"guest {vmid} is on {guest.node}, but its record is {record}")
@@ -58,8 +56,16 @@ class Replicas:
                 if truncated(found, expected.content.mib) != expected.content:
                     raise Mismatch(f"the replica of {volume} holds {found} instead of {expected.content}")
 
-    def synchronize(self, vmid: int, node: str) -> None:
-        self.cluster.eventually(lambda: self.cluster.run(node, f"pvesr schedule-now {vmid}-0 --wait"))
+    def synchronize(self, world: World) -> None:
+        """Each running VM must become protected, unless its job asks for a reboot."""
+        for vmid in sorted(self.cluster.replicated):
+            if world.guests[vmid].is_running:
+                self.cluster.eventually(partial(self.wait, vmid, world.guests[vmid].node))
+
+    def wait(self, vmid: int, node: str) -> None:
+        [job] = json.loads(self.cluster.run(node, f"pvesr status --guest {vmid} -o json"))
+        if not job["restart_needed"]:
+            self.cluster.run(node, f"pvesr schedule-now {vmid}-0 --wait")
 
 
 def truncated(content: Content, mib: int) -> Content:

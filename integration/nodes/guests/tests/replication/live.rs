@@ -23,7 +23,7 @@ async fn pvesr(node: &Node, line: &str) -> String {
     run_ok(node, "pvesr", &Vec::from_iter(line.split_whitespace())).await
 }
 
-/// Fills block 3 through the device of a SCSI disk.
+/// Fills block 3 through the device of a SCSI disk. Unlike a write of the guest, it fails while a replica is being attached.
 async fn write(node: &Node, vmid: &str, key: &str, byte: u8) {
     let line = format!("qemu-io -d {key} \"write -q -f -P {byte} 192k 64k\"");
     assert_eq!(done(node, &["monitor", vmid, &line]).await.trim(), "");
@@ -111,9 +111,9 @@ async fn disks_are_added_moved_and_detached(lab: &Lab) {
     let qemu = pid(first, "102").await;
 
     qm_line(first, "set 102 --scsi1 local:0.004").await;
-    write(first, "102", "scsi1", 7).await;
     let (added, record) = (volume(first, "102", "scsi1").await, wait_for(first, "102", State::Current).await);
     assert!(record.volumes.contains(&added), "{record:?}");
+    write(first, "102", "scsi1", 7).await;
     assert_block(second, &added, 3, 7);
 
     write(first, "102", "scsi0", 8).await;
