@@ -62,6 +62,8 @@ class Update(Case):
 
         fixed.unlink()
         page.click("Plan an update")
+        # The plan moves the checkboxes down when it arrives.
+        page.sees("update_command", within=DIALOG)
         page.click("hp3", "checkbox")
         page.click("Start update")
         self.addCleanup(on, "hp1", "pvecm maintenance disable hp2")
