@@ -29,8 +29,8 @@ const ROWS: &[Row<'_>] = &[
         id: "GUEST_UNPROTECTED",
         reason: "its disk virtio1 has a pending change",
         node: 1,
-        // A job cannot begin while a disk waits for the next start.
-        fault: "qm set 112 --hotplug 0; qm set 112 --virtio1 local:0.004; pvesr create-local-job 112-0 hp3 --mode sync",
+        // A job cannot begin while the removal of a disk waits for the next start.
+        fault: "qm set 112 --delete virtio1; pvesr create-local-job 112-0 hp3 --mode sync",
         remedy: &[Manual("run 'qm reboot 112'", "qm stop 112; qm start 112")],
     },
     Row {
@@ -153,7 +153,8 @@ async fn jobs_are_managed_by_commands_and_routes_and_their_faults_are_findings()
     let lab = Lab::cluster(3).await;
     let script = format!(
         "for vmid in 100 110 112; do qm create $vmid {VM} --virtio0 local:0.004,format=raw; done
-         qm create 101 {VM} --ide0 local:0.001,format=raw --scsi0 local:0.001,format=qcow2; qm start 112"
+         qm create 101 {VM} --ide0 local:0.001,format=raw --scsi0 local:0.001,format=qcow2
+         qm set 112 --hotplug 0 --virtio1 local:0.004; qm start 112"
     );
     sh(lab.node(1), &script).await;
     invalid_jobs_are_rejected(lab.node(3)).await;
