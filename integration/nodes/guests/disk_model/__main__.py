@@ -174,7 +174,7 @@ class Run:
         cluster.eventually(lambda: self.check_archives(node, command.archive, outcome == "done"))
         if is_full:
             self.restart_failed_containers()
-        # The monitor's writes do not wait while a replica is being attached, as a guest's do. They fail without a trace.
+        # Unlike a guest's writes, those of the monitor fail without a trace while a replica is being attached.
         if self.replicas:
             self.replicas.synchronize(self.world)
         self.write(vmid)
