@@ -284,7 +284,7 @@ class Chooser:
         disks = {key: Volume(self.storage, content) for key, content in archive.contents.items()}
         guest = Guest(archive.is_vm, self.guest.node, disks, is_template=archive.is_template)
         unused = {volume: Volume(self.storage, content) for volume, content in archive.unused.items()}
-        present = {volume for _, volume, _ in self.cluster.unused[self.vmid]}
+        present = {volume for _, volume, _ in self.cluster.unused.get(self.vmid, [])}
         # Those that are still there are skipped only if the archive is this guest's, which the model does not know.
         other = replace(guest, unused=list(unused.values()))
         guest.unused = [copy for volume, copy in unused.items() if volume not in present]
