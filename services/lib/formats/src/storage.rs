@@ -11,6 +11,7 @@
 
 pub mod edit;
 mod kind;
+pub mod restic;
 mod validation;
 
 use std::collections::{BTreeMap, btree_map::Entry};
@@ -229,7 +230,9 @@ impl Storage {
     pub fn content(&self) -> Vec<&str> {
         let (default, has_files) = (self.kind().default_content(), self.capabilities().has_files);
         let content = text::list(self.settings.get("content").map_or(default, String::as_str));
-        content.filter(|content| has_files || matches!(*content, "images" | "rootdir")).collect()
+        let possible: &[&str] =
+            if self.kind() == StorageKind::Restic { &["backup"] } else { &["images", "rootdir"] };
+        content.filter(|content| has_files || possible.contains(content)).collect()
     }
 
     /// Whether guests lock their images on it.
@@ -241,7 +244,9 @@ impl Storage {
     /// Whether all nodes see the same volumes.
     #[must_use]
     pub fn is_shared(&self) -> bool {
-        self.kind().is_shared().unwrap_or_else(|| self.flag("shared", false).unwrap_or(false))
+        let is_on_server =
+            self.kind() == StorageKind::Restic && self.place().is_ok_and(|place| place.server().is_some());
+        self.kind().is_shared().unwrap_or_else(|| is_on_server || self.flag("shared", false).unwrap_or(false))
     }
 
     /// Whether it is enabled for a node.

@@ -15,6 +15,7 @@
 //! | `dir/` | the plugin for directories, NFS and CIFS |
 //! | `lvm/`, `zfs/` | the plugins for LVM, LVM-thin and ZFS |
 //! | `rbd/` | the plugin for Ceph |
+//! | `restic.rs` | the plugin for restic repositories, which have no volumes |
 //! | `content/` | ISO images, templates, snippets and other files of a storage |
 //! | `source.rs` | the source of a copy, and the checks of an untrusted image |
 //! | `write_cache.rs` | writing to NFS without making new processes wait for it |
@@ -35,6 +36,7 @@ mod plugin;
 mod qcow2;
 mod qemu_img;
 mod rbd;
+mod restic;
 mod source;
 pub mod sysfs;
 mod tool;
@@ -65,6 +67,7 @@ pub fn activate(entry: &Storage, host: &Host) -> Result<Arc<dyn Plugin>, Error> 
         StorageKind::LvmThin => Arc::new(lvm::Thin::activate(entry, host)?),
         StorageKind::ZfsPool => Arc::new(zfs::Zfs::activate(entry, host)?),
         StorageKind::Rbd => Arc::new(rbd::Rbd::activate(entry, host)?),
+        StorageKind::Restic => Arc::new(restic::Restic::activate(entry, host)?),
         // The directory plugin also reports that a type is not supported.
         StorageKind::Directory
         | StorageKind::Btrfs

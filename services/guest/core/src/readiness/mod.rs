@@ -325,6 +325,7 @@ fn storage_needs(storage: &Storage) -> Result<Vec<String>, String> {
             vec![package("zfsutils-linux"), format!("ZFS dataset {}", storage.dataset()?)]
         }
         StorageKind::Rbd => vec![package("ceph-common"), package("qemu-block-extra")],
+        StorageKind::Restic => vec![package("restic"), package("rclone")],
         StorageKind::Nfs if has_server => vec![package("nfs-common")],
         StorageKind::Cifs if has_server => vec![package("cifs-utils")],
         StorageKind::Nfs

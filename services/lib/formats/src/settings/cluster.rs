@@ -20,6 +20,7 @@ pub static STORAGE: SectionSchema = SectionSchema {
         implemented("lvmthin", Any, "thin volumes in an LVM thin pool"),
         implemented("zfspool", Any, "zvols, and file systems for containers, in a local ZFS pool"),
         implemented("rbd", Any, "images in a Ceph pool"),
+        implemented("restic", Any, "encrypted, incremental backups; not a type of Proxmox VE"),
         rejected(
             "zfs iscsi iscsidirect pbs esxi",
             Any,
@@ -81,7 +82,12 @@ pub static STORAGE: SectionSchema = SectionSchema {
             "nfs and cifs: what to mount, and how; without a server, the administrator mounts it",
         ),
         implemented("smbversion", OneOf("default 2.0 2.1 3 3.0 3.11"), "the SMB protocol version"),
-        implemented("username", Any, "the user for cifs and rbd"),
+        implemented("username", Any, "the user for cifs, rbd and a REST server, or the access key for S3"),
+        implemented(
+            "repository",
+            Any,
+            "restic: /DIRECTORY, rest:https://HOST/PATH or s3:https://HOST/BUCKET; not a key of Proxmox VE",
+        ),
         implemented(
             "vgname thinpool",
             Form("an LVM name", is_lvm_name),

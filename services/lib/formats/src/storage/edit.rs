@@ -1,6 +1,6 @@
 //! Adding, changing and removing a storage. The other sections and the comments of `storage.cfg` are kept.
 
-use super::{Storage, StorageConfig, StorageError, StorageKind, is_fixed};
+use super::{Storage, StorageConfig, StorageError, StorageKind, is_fixed, restic};
 use crate::{
     guest::volume::is_storage_name,
     jobs::retention::KeepCounts,
@@ -74,18 +74,23 @@ pub fn edit(content: &[u8], name: &str, change: Change<'_>) -> Result<Edit, Edit
         }
         (Change::Remove, Some(before)) => {
             file.remove_matching(|section| section.name == name);
-            let secrets = secret(before.kind(), name).map(|(_, path)| (path, None)).into_iter().collect();
+            let secrets =
+                secret_files(before.kind(), name).into_iter().map(|(_, path)| (path, None)).collect();
             Ok(Edit { text: file.to_string(), secrets, warnings: Vec::new() })
         }
     }
 }
 
-/// The setting of a type that is stored in a file of its own, and that file.
-fn secret(kind: StorageKind, name: &str) -> Option<(&'static str, String)> {
+/// The settings of a type that are stored in files of their own, each with that file.
+fn secret_files(kind: StorageKind, name: &str) -> Vec<(&'static str, String)> {
     match kind {
-        StorageKind::Cifs => Some(("password", format!("priv/storage/{name}.pw"))),
-        StorageKind::Rbd => Some(("keyring", format!("priv/ceph/{name}.keyring"))),
-        _ => None,
+        StorageKind::Cifs => vec![("password", format!("priv/storage/{name}.pw"))],
+        StorageKind::Rbd => vec![("keyring", format!("priv/ceph/{name}.keyring"))],
+        StorageKind::Restic => vec![
+            ("password", restic::password_path(name)),
+            (restic::ACCESS_SECRET, restic::access_secret_path(name)),
+        ],
+        _ => Vec::new(),
     }
 }
 
@@ -98,24 +103,32 @@ fn apply(
 ) -> Result<Edit, EditError> {
     let name = new.name.clone();
     let section = file.find_or_insert(|section| section.name == name, new);
-    let secret = secret(StorageKind::of(&section.kind), &name);
+    let kind = StorageKind::of(&section.kind);
+    let files = secret_files(kind, &name);
     let mut secrets = Vec::new();
     for (index, (key, value)) in settings.iter().enumerate() {
         let invalid = |reason: &str| Err(EditError::Invalid(format!("'{}' {reason}", excerpt(key))));
         if settings[..index].iter().any(|(earlier, _)| earlier == key) {
             return invalid("is given twice");
         }
-        match &secret {
-            Some(("keyring", path)) if key == "keyring" => {
+        match files.iter().find(|(secret, _)| secret == key) {
+            Some(("keyring", path)) => {
                 secrets.push((path.clone(), (!value.is_empty()).then(|| value.clone())));
             }
             _ if value.contains(char::is_control) => {
                 return invalid("must be one line without control characters");
             }
-            Some(("password", path)) if key == "password" => {
+            Some(("password", _)) if kind == StorageKind::Restic && before.is_some() => {
+                return invalid(
+                    "cannot be changed, as it decrypts the existing backups; remove the storage and add it again",
+                );
+            }
+            Some((_, path)) => {
                 secrets.push((path.clone(), (!value.is_empty()).then(|| format!("password={value}\n"))));
             }
-            _ if matches!(key.as_str(), "password" | "keyring") && !value.is_empty() => {
+            _ if matches!(key.as_str(), "password" | "keyring" | restic::ACCESS_SECRET)
+                && !value.is_empty() =>
+            {
                 return invalid("is not a setting of this type of storage");
             }
             _ if !(STORAGE.keys.knows(key) || (value.is_empty() && section.get(key).is_some())) => {
@@ -133,6 +146,11 @@ fn apply(
         }
     }
     let warnings = validate(&Storage::of(section), settings, before).map_err(EditError::Invalid)?;
+    let has_password = settings.iter().any(|(key, value)| key == "password" && !value.is_empty());
+    if kind == StorageKind::Restic && before.is_none() && !has_password {
+        let reason = "it needs a 'password' to encrypt its backups; keep a copy outside the cluster";
+        return Err(EditError::Invalid(reason.to_owned()));
+    }
     Ok(Edit { text: file.to_string(), secrets, warnings })
 }
 

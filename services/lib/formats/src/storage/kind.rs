@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use quorate_types::GuestKind;
 
 use self::StorageKind::{
-    Btrfs, CephFs, Cifs, Directory, GlusterFs, Lvm, LvmThin, Nfs, Rbd, Unknown, ZfsPool,
+    Btrfs, CephFs, Cifs, Directory, GlusterFs, Lvm, LvmThin, Nfs, Rbd, Restic, Unknown, ZfsPool,
 };
 use crate::syntax::property::boolean;
 
@@ -34,6 +34,8 @@ pub enum StorageKind {
     ZfsPool,
     /// Images in a Ceph pool.
     Rbd,
+    /// Encrypted restic repositories, one for each guest. It holds only backups.
+    Restic,
     /// Any type that is not supported. Such a storage is offline.
     Unknown,
 }
@@ -42,7 +44,7 @@ pub enum StorageKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
     /// It is a directory: volumes are raw or qcow2 files, and it can hold ISO images, templates, backups and snippets.
-    /// Other storages hold only guests' volumes, and their disks are raw.
+    /// Other storages hold only raw disks and other volumes of guests, or only backups.
     pub has_files: bool,
     /// How it takes snapshots.
     pub snapshots: Snapshots,
@@ -108,7 +110,7 @@ impl Protection {
 
 impl StorageKind {
     /// The supported types, by their names in `storage.cfg`.
-    pub const NAMES: [(&str, Self); 10] = [
+    pub const NAMES: [(&str, Self); 11] = [
         ("dir", Directory),
         ("btrfs", Btrfs),
         ("nfs", Nfs),
@@ -119,6 +121,7 @@ impl StorageKind {
         ("lvmthin", LvmThin),
         ("zfspool", ZfsPool),
         ("rbd", Rbd),
+        ("restic", Restic),
     ];
 
     /// The type of this name, in any case.
@@ -159,7 +162,7 @@ impl StorageKind {
             LvmThin if is_vm => return Protection::Local,
             Lvm if is_vm && !locks_images(settings) => return Protection::Waived,
             // The lock of a block device stays in one kernel.
-            Lvm | LvmThin | Unknown => return none("is on a storage without locks between hosts"),
+            Lvm | LvmThin | Restic | Unknown => return none("is on a storage without locks between hosts"),
         };
         match (locks_images(settings), observed.unwrap_or(configured)) {
             (false, _) if is_vm => Protection::Waived,
@@ -185,7 +188,7 @@ impl StorageKind {
             Directory | Btrfs | Nfs | Cifs | CephFs | GlusterFs | Unknown => {
                 (true, Snapshots::Qcow2, true, false)
             }
-            Lvm => (false, Snapshots::None, false, false),
+            Lvm | Restic => (false, Snapshots::None, false, false),
             LvmThin | Rbd => (false, Snapshots::Native, true, false),
             ZfsPool => (false, Snapshots::Native, true, true),
         };
@@ -198,7 +201,7 @@ impl StorageKind {
             Nfs | Cifs | CephFs | GlusterFs | Rbd => Some(true),
             // Only one host at a time can use a thin pool or a ZFS pool.
             LvmThin | ZfsPool => Some(false),
-            Directory | Btrfs | Lvm | Unknown => None,
+            Directory | Btrfs | Lvm | Restic | Unknown => None,
         }
     }
 
@@ -206,6 +209,7 @@ impl StorageKind {
     pub(super) fn default_content(self) -> &'static str {
         match self {
             Lvm | Rbd => "images",
+            Restic => "backup",
             LvmThin | ZfsPool => "images,rootdir",
             Directory | Btrfs | Nfs | Cifs | CephFs | GlusterFs | Unknown => {
                 "images,rootdir,vztmpl,iso,backup,snippets"
@@ -221,7 +225,7 @@ impl StorageKind {
             Cifs => &["cifs", "smb3"],
             CephFs => &["ceph", "fuse.ceph-fuse"],
             GlusterFs => &["fuse.glusterfs"],
-            Directory | Btrfs | Lvm | LvmThin | ZfsPool | Rbd | Unknown => &[],
+            Directory | Btrfs | Lvm | LvmThin | ZfsPool | Rbd | Restic | Unknown => &[],
         }
     }
 
@@ -230,7 +234,8 @@ impl StorageKind {
     pub fn is_thick(self) -> bool {
         match self {
             Lvm => true,
-            Directory | Btrfs | Nfs | Cifs | CephFs | GlusterFs | LvmThin | ZfsPool | Rbd | Unknown => false,
+            Directory | Btrfs | Nfs | Cifs | CephFs | GlusterFs | LvmThin | ZfsPool | Rbd | Restic
+            | Unknown => false,
         }
     }
 
@@ -238,7 +243,7 @@ impl StorageKind {
     #[must_use]
     pub fn fails_writes_when_full(self) -> bool {
         match self {
-            Lvm | Rbd => false,
+            Lvm | Rbd | Restic => false,
             Directory | Btrfs | Nfs | Cifs | CephFs | GlusterFs | LvmThin | ZfsPool | Unknown => true,
         }
     }
@@ -248,7 +253,7 @@ impl StorageKind {
     pub fn needs_freeze(self) -> bool {
         match self {
             ZfsPool | Rbd => true,
-            Directory | Btrfs | Nfs | Cifs | CephFs | GlusterFs | Lvm | LvmThin | Unknown => false,
+            Directory | Btrfs | Nfs | Cifs | CephFs | GlusterFs | Lvm | LvmThin | Restic | Unknown => false,
         }
     }
 
@@ -257,7 +262,7 @@ impl StorageKind {
     pub fn can_hold_replicas(self) -> bool {
         match self {
             Directory | Lvm | LvmThin | ZfsPool => true,
-            Btrfs | Nfs | Cifs | CephFs | GlusterFs | Rbd | Unknown => false,
+            Btrfs | Nfs | Cifs | CephFs | GlusterFs | Rbd | Restic | Unknown => false,
         }
     }
 }
@@ -310,6 +315,7 @@ mod tests {
             ("lvmthin", "", None, "Local", "without locks"),
             ("zfspool", "", None, "Local", "Local"),
             ("rbd", "image-locking 0", None, "Blocklist", "Blocklist"),
+            ("restic", "", None, "without locks", "without locks"),
             ("iscsi", "", Some(Locks::Shared), "without locks", "without locks"),
             ("iscsi", "image-locking 0", None, "without locks", "without locks"),
         ];

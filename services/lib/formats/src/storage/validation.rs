@@ -14,7 +14,8 @@ const FILE_KEYS: &str = "path format preallocation content-dirs mkdir create-bas
 const FILE_CONTENT: &str = "images rootdir vztmpl iso backup snippets import none";
 const BLOCK_CONTENT: &str = "images rootdir";
 /// The keys that decide which data a volume ID refers to.
-const FIXED_KEYS: &str = "path server export share subdir volume vgname thinpool base pool namespace";
+const FIXED_KEYS: &str =
+    "path server export share subdir volume vgname thinpool base pool namespace repository";
 
 /// The required and the optional keys of a supported type.
 fn keys(kind: StorageKind) -> Option<(&'static str, &'static str)> {
@@ -32,6 +33,7 @@ fn keys(kind: StorageKind) -> Option<(&'static str, &'static str)> {
         StorageKind::LvmThin => ("vgname thinpool", "min-free"),
         StorageKind::ZfsPool => ("pool", "sparse blocksize mountpoint min-free"),
         StorageKind::Rbd => ("", "pool namespace data-pool monhost username krbd"),
+        StorageKind::Restic => ("repository", "shared is_mountpoint username prune-backups"),
         StorageKind::Unknown => return None,
     })
 }
@@ -93,8 +95,11 @@ impl Storage {
             let types = StorageKind::NAMES.map(|(name, _)| name).join(", ");
             return Err(format!("storages of the type '{kind}' are not supported; expected one of {types}"));
         };
-        let (file_keys, content) =
-            if self.capabilities().has_files { (FILE_KEYS, FILE_CONTENT) } else { ("", BLOCK_CONTENT) };
+        let (file_keys, content) = match self.kind() {
+            StorageKind::Restic => ("", "backup"),
+            kind if kind.capabilities().has_files => (FILE_KEYS, FILE_CONTENT),
+            _ => ("", BLOCK_CONTENT),
+        };
         let is_known = |key| [COMMON_KEYS, file_keys, required, optional].iter().any(|keys| has(keys, key));
         if let Some(key) = self.settings.keys().find(|key| !is_known(key)) {
             return Err(format!("a storage of the type {kind} has no setting '{}'", excerpt(key)));
@@ -105,6 +110,14 @@ impl Storage {
         // The names of Ceph's pools, under the same key, have other rules.
         if self.kind() == StorageKind::ZfsPool {
             self.dataset()?;
+        }
+        if self.kind() == StorageKind::Restic {
+            let has_server = self.place()?.server().is_some();
+            let foreign: &[&str] = if has_server { &["shared", "is_mountpoint"] } else { &["username"] };
+            if let Some(key) = foreign.iter().find(|key| self.settings.contains_key(**key)) {
+                let place = if has_server { "on a server" } else { "in a directory" };
+                return Err(format!("a repository {place} has no setting '{key}'"));
+            }
         }
         let mut words = text::list(self.settings.get("content").map_or("", String::as_str));
         if let Some(word) = words.find(|word| !has(content, word)) {
@@ -157,6 +170,9 @@ mod tests {
             ("lvmthin: s\n\tvgname pve\n\tthinpool data\n\tshared 1\n", "no setting 'shared'"),
             ("lvm: s\n\tvgname --all\n", "invalid value 'vgname=--all'"),
             ("lvm: s\n\tvgname san\n\tcontent iso\n", "invalid content 'iso'"),
+            ("restic: s\n\trepository sftp:host:/a\n", "invalid repository 'sftp:host:/a'"),
+            ("restic: s\n\trepository /a\n\tcontent images\n", "invalid content 'images'"),
+            ("restic: s\n\trepository /a\n\tusername u\n", "no setting 'username'"),
             ("zfspool: s\n\tpool tank@old\n", "invalid 'pool tank@old'"),
             ("zfspool: s\n\tpool tank\n\tblocksize 3k\n", "invalid value 'blocksize=3k'"),
         ] {
