@@ -117,7 +117,7 @@ pub async fn permit_launch<'a>(
         Purpose::Run => {
             prepare(driver, required).await?;
             match disks {
-                Err(Error::Rejected { .. }) if upkeep::is_inactive(registry, vmid).await? => {
+                Err(Error::Rejected { .. }) if upkeep::may_start_alone(registry, vmid, config).await? => {
                     withdraw(driver, machine).await?;
                 }
                 disks => permit.request(disks?).await?,

@@ -74,6 +74,8 @@ pub(super) struct Settings {
     pub(super) is_inactive: bool,
     /// The limit of a resync; 0 is unlimited.
     pub(super) bytes_per_second: u64,
+    /// The limit for a job without a rate: that of migrations in `datacenter.cfg`.
+    pub(super) default_rate: u64,
     pub(super) cluster: Option<Cluster>,
     /// The number of operations that keep the replica detached.
     pub(super) suspensions: usize,

@@ -49,7 +49,7 @@ pub(super) async fn allows_async_state(registry: &Registry, vmid: Vmid) -> Resul
 /// Fails if a replicated VM could not start with this configuration, before it is shut down for that.
 pub async fn check_start(registry: &Registry, vmid: Vmid, config: &VmConfig) -> Result<()> {
     let has_record = store::sync_record(registry, vmid, store::Read::Local).await?.is_some();
-    if has_record && !upkeep::is_inactive(registry, vmid).await? {
+    if has_record && !upkeep::may_start_alone(registry, vmid, config).await? {
         disks(registry, vmid, config).await?;
     }
     Ok(())
@@ -98,8 +98,10 @@ pub(crate) async fn check(
     allows_async_state: bool,
 ) -> Result<Vec<String>> {
     let mut config = config.clone();
+    let mut left_behind = Vec::new();
     if kind == GuestKind::Vm {
         settings::apply_supported_pending(kind, &mut config);
+        left_behind = super::linked::assume_moved(registry, vmid, &mut config).await?;
     }
     let cluster = store::cluster(registry).await?;
     let found = select(registry, (vmid, kind, &config), cluster, Some(target), allows_async_state).await?;
@@ -112,7 +114,7 @@ pub(crate) async fn check(
     let states = states.map(|it| {
         format!("{} is copied up to a second after each change, which a failover in that time loses", it.key)
     });
-    Ok(excluded.chain(states).collect())
+    Ok(excluded.chain(left_behind).chain(states).collect())
 }
 
 /// Rejects a SATA disk that would be replicated from now on, if the installed QEMU can hang with it. The watchdog drains the disks

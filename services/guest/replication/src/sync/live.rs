@@ -28,7 +28,8 @@ use crate::{Error, Result, error::rejected, store};
 /// How long the upkeep waits for the guest lock before it does its other work again.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn busy(driver: &Driver) -> Error {
+/// The error after which the upkeep tries again soon.
+pub(super) fn busy(driver: &Driver) -> Error {
     rejected(driver.vmid, Reason::ReplicationBusy, "another operation on it is running")
 }
 
@@ -82,7 +83,7 @@ pub(super) async fn begin(driver: &Arc<Driver>) -> Result<()> {
 }
 
 /// Whether no operation works with the VM's disks, and none is about to continue.
-fn is_settled(vm: &Vm, config: &VmConfig) -> bool {
+pub(super) fn is_settled(vm: &Vm, config: &VmConfig) -> bool {
     let state = vm.run_state();
     config.lock().is_none()
         && !vm.replication.is_enabled()

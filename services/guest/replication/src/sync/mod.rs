@@ -9,6 +9,7 @@
 //! | `driver.rs` | a guest's state in memory, and its tasks |
 //! | `round.rs`, `actions.rs` | building the core's views; executing its actions |
 //! | `control.rs` | starts, offline writes, suspensions and migrations, for the rest of guestd |
+//! | `linked.rs` | making a linked clone independent before its replication begins |
 //! | `live.rs` | beginning and interrupting the replication of a running VM |
 //! | `resync.rs`, `compare.rs`, `blocks.rs` | opening an export and copying to it; comparing the copies; hashing a volume |
 //! | `state_disks.rs` | the copy of the UEFI variables and the TPM's state |
@@ -28,6 +29,7 @@ pub(crate) mod destroyed;
 pub(crate) mod driver;
 pub(crate) mod eligibility;
 mod inspect;
+mod linked;
 mod live;
 mod local;
 pub(crate) mod ops;

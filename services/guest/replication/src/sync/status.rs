@@ -38,6 +38,8 @@ pub(super) struct Status {
     log: VecDeque<String>,
     /// The running VM has other volumes than the record, or its replication could not begin.
     pub(super) needs_restart: bool,
+    /// The earliest time for another attempt to copy a linked disk.
+    pub(super) next_move: Option<Instant>,
     pub(super) missing_snapshots: Vec<String>,
 }
 
@@ -162,7 +164,9 @@ pub(crate) async fn run_now(replication: &Replication, id: JobId, wait: bool) ->
     let failures = {
         let mut machine = driver.machine.lock().await;
         machine.primary.retry_now();
-        driver.status.lock().failures
+        let mut status = driver.status.lock();
+        status.next_move = None;
+        status.failures
     };
     driver.wake();
     loop {

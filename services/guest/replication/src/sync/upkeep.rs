@@ -6,6 +6,7 @@ use guestd_registry::Registry;
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::{client::deadline, clock::now, telemetry::chain};
 use quorate_formats::{
+    datacenter::DatacenterConfig,
     guest::VmConfig,
     migration,
     paths::{self, REPLICATION_CFG},
@@ -16,8 +17,8 @@ use quorate_types::{GuestKind, Reason, Vmid};
 use replication_core::{Cause, Record, State};
 
 use super::{
-    client, commit, control, destroyed, driver::Driver, inspect, inspect_peer, live, local, peer_error,
-    replica, round, superseded, volumes,
+    client, commit, control, destroyed, driver::Driver, inspect, inspect_peer, linked, live, local,
+    peer_error, replica, round, superseded, volumes,
 };
 use crate::{
     Error, Replication, Result,
@@ -55,21 +56,32 @@ fn find_job(config: &Config, vmid: Vmid) -> Found {
 impl Driver {
     /// Copies the job's settings into the driver. An invalid job changes nothing.
     pub(super) fn apply(&self, job: &Found) {
-        let mut settings = self.settings.lock();
         match job {
             Found::Valid(job) => {
-                (settings.is_inactive, settings.bytes_per_second) =
-                    (!job.is_active(), job.bytes_per_second.unwrap_or(0));
+                let rate = self.rate(job);
+                let mut settings = self.settings.lock();
+                (settings.is_inactive, settings.bytes_per_second) = (!job.is_active(), rate);
             }
             Found::Invalid => {}
-            Found::Absent => settings.is_inactive = true,
+            Found::Absent => self.settings.lock().is_inactive = true,
         }
+    }
+
+    /// The limit of the job's copies, in bytes per second; 0 is unlimited.
+    pub(super) fn rate(&self, job: &Job) -> u64 {
+        job.bytes_per_second.unwrap_or_else(|| self.settings.lock().default_rate)
     }
 }
 
 /// The guest's synchronous job. A malformed file counts as [`Found::Invalid`].
 pub(super) async fn job(registry: &Registry, vmid: Vmid) -> Result<Found> {
     Ok(store::parsable_jobs(registry).await?.map_or(Found::Invalid, |jobs| find_job(&jobs.value, vmid)))
+}
+
+/// Whether a VM that cannot be replicated may start without its replica: the job is disabled or is ending, or has yet to make a
+/// linked clone independent.
+pub(super) async fn may_start_alone(registry: &Registry, vmid: Vmid, config: &VmConfig) -> Result<bool> {
+    Ok(is_inactive(registry, vmid).await? || !linked::disks(registry, vmid, config).await?.is_empty())
 }
 
 /// Whether the job is disabled or is ending.
@@ -81,7 +93,11 @@ pub(super) async fn is_inactive(registry: &Registry, vmid: Vmid) -> Result<bool>
     })
 }
 
+/// Copies the quorum rule and the default rate into the driver.
 pub(super) async fn refresh_cluster(driver: &Driver) -> Result<()> {
+    let text = driver.registry.store.get(paths::DATACENTER_CFG).await?.map(|file| file.text());
+    let limit = DatacenterConfig::parse(&text.unwrap_or_default()).migration_bwlimit();
+    driver.settings.lock().default_rate = limit.unwrap_or(0);
     let cluster = store::cluster(&driver.registry).await?;
     if driver.settings.lock().cluster.replace(cluster) != Some(cluster) {
         driver.round_due.notify_one();
@@ -250,7 +266,7 @@ async fn check(driver: &Arc<Driver>) -> Result<bool> {
         match job(registry, vmid).await? {
             Found::Valid(job) if job.removal.is_none() => {
                 follow(driver, &job, &stored.value).await?;
-                if job.is_active() {
+                if job.is_active() && Box::pin(linked::make_independent(driver, &job)).await? {
                     match Box::pin(live::begin(driver)).await {
                         Err(error)
                             if error.is_retryable() || error.is_rejection(&[Reason::ReplicationBusy]) =>
