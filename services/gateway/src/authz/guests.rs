@@ -14,6 +14,7 @@ use quorate_types::GuestKind;
 
 use super::{
     keys::{self, CONFIGURE, Subject},
+    replicas,
     requirements::{Requirements, pool_path, storage_path},
     tags, volumes,
 };
@@ -120,6 +121,11 @@ pub(super) fn create(request: api::CreateRequest, required: &mut Requirements) {
     }
     let Some(steps) = &request.setup else { return };
     setup(guest, steps, required);
+    if steps.ha && !is_container {
+        let mut config = VmConfig::default();
+        request.entries.iter().for_each(|entry| config.set(&entry.key, &entry.value));
+        replicas::new_vm(guest, &config, "", required);
+    }
     // An existing volume can be attached without `Datastore.AllocateSpace`, but not grown.
     for entry in request.entries.iter().filter(|entry| steps.min_disk_mib.contains_key(&entry.key)) {
         let files =
@@ -214,12 +220,21 @@ fn clone(source: u32, new: Subject<'_>, storage: &str, snapshot: String, require
 
 pub(super) fn clone_vm(request: api::CloneGuestRequest, required: &mut Requirements) {
     let new = Subject { vmid: request.new_vmid, kind: GuestKind::Vm, pool: &request.pool };
-    clone(request.vmid, new, &request.storage, request.snapshot, required);
+    clone(request.vmid, new, &request.storage, request.snapshot.clone(), required);
     if request.migrate {
         new.require(&[VmMigrate], required);
     }
     if let Some(steps) = &request.setup {
         setup(new, steps, required);
+    }
+    if request.setup.as_ref().is_some_and(|steps| steps.ha) {
+        required.by_config(request.vmid, move |kind, config, required| {
+            let (new, snapshot) = (
+                Subject { vmid: request.new_vmid, kind, pool: &request.pool },
+                config.snapshot(&request.snapshot),
+            );
+            replicas::new_vm(new, snapshot.as_ref().unwrap_or(config), &request.storage, required);
+        });
     }
 }
 

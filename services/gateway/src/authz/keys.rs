@@ -38,12 +38,13 @@ pub(super) struct Subject<'a> {
 impl Subject<'_> {
     /// Requires one of `privileges` on the guest.
     pub(super) fn require(self, privileges: &'static [Privilege], required: &mut Requirements) {
+        required.add(self.condition(privileges));
+    }
+
+    /// The condition that [`Self::require`] adds.
+    pub(super) fn condition(self, privileges: &'static [Privilege]) -> Condition {
         let condition = Condition::on(guest_path(self.vmid), privileges);
-        required.add(if self.pool.is_empty() {
-            condition
-        } else {
-            condition.or(pool_path(self.pool), privileges)
-        });
+        if self.pool.is_empty() { condition } else { condition.or(pool_path(self.pool), privileges) }
     }
 
     /// Requires the privileges to remove or replace a key that has this value.

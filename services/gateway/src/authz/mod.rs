@@ -10,6 +10,7 @@
 //! | `rule.rs` | kinds of credentials |
 //! | `requirements.rs` | the privileges that one call requires |
 //! | `guests.rs`, `keys.rs`, `volumes.rs`, `files.rs` | the requirements of guest operations, guest settings, volumes and config store paths |
+//! | `replicas.rs` | the requirement of a replication job that HA creates |
 //! | `tags.rs` | the tag policy |
 //! | `text_limits.rs` | length limits for the strings in a request |
 //! | `filters.rs` | removal of the response entries that a caller may not see |
@@ -19,6 +20,7 @@ mod filters;
 mod guests;
 mod keys;
 mod method;
+mod replicas;
 mod requirements;
 mod rule;
 mod table;

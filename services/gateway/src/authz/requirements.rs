@@ -11,7 +11,7 @@ use quorate_formats::{
 use quorate_proto::config::v1::Guest;
 use quorate_types::{GuestKind, Vmid};
 
-use super::tags;
+use super::{replicas::Replica, tags};
 use crate::{auth::Caller, error::Error};
 
 /// The ACL path of a guest.
@@ -43,6 +43,8 @@ pub(super) enum Condition {
     Administrator,
     /// `Sys.Modify` on `/`, to override the restriction that the string describes.
     Override(String),
+    /// A condition that the caller may not expect, with a clause that explains it.
+    Explained(Box<Self>, String),
 }
 
 impl Condition {
@@ -64,6 +66,7 @@ impl Condition {
         match self {
             Self::Administrator => permissions.everywhere() == Privileges::ALL,
             Self::Override(_) => permissions.has("/", Privilege::SysModify),
+            Self::Explained(condition, _) => condition.is_met(permissions),
             Self::Any(choices) => choices.iter().any(|(path, privileges)| {
                 let held = permissions.on(path);
                 privileges.iter().any(|privilege| held.contains(*privilege))
@@ -76,6 +79,7 @@ impl Condition {
         match self {
             Self::Administrator => ("/".to_owned(), "Administrator".to_owned()),
             Self::Override(_) => ("/".to_owned(), Privilege::SysModify.to_string()),
+            Self::Explained(condition, _) => condition.describe(),
             Self::Any(choices) => {
                 let (path, privileges) = &choices[0];
                 let names: Vec<&str> = privileges.iter().map(|privilege| privilege.name()).collect();
@@ -102,6 +106,7 @@ pub(crate) struct Requirements {
     permissions: Permissions,
     all: Vec<Condition>,
     lookups: Vec<Lookup>,
+    replica: Option<Replica>,
     grows_store: bool,
     tags: Option<(Option<u32>, String)>,
 }
@@ -114,6 +119,7 @@ impl Requirements {
             permissions: caller.permissions(),
             all: Vec::new(),
             lookups: Vec::new(),
+            replica: None,
             grows_store: false,
             tags: None,
         }
@@ -175,6 +181,11 @@ impl Requirements {
         self.tags = Some((vmid, list.to_owned()));
     }
 
+    /// Requires the privilege for a replica, if the call turns out to create or move one.
+    pub(super) fn replica(&mut self, replica: Replica) {
+        self.replica = Some(replica);
+    }
+
     /// Whether a guest is in a pool.
     pub(super) fn is_member(&self, vmid: u32, pool: &str) -> bool {
         self.permissions.pool_members(pool).contains(&vmid)
@@ -209,6 +220,9 @@ impl Requirements {
                 }
             }
         }
+        if let Some(replica) = self.replica.take() {
+            self.all.extend(replica.condition(store).await?);
+        }
         if self.permissions.has("/", Privilege::SysModify) {
             return Ok(());
         }
@@ -240,7 +254,10 @@ impl Requirements {
         };
         let (path, privilege) = condition.describe();
         let error = caller.lacks(method, &path, privilege);
-        Err(if let Condition::Override(cause) = condition { error.context(cause) } else { error })
+        Err(match condition {
+            Condition::Override(cause) | Condition::Explained(_, cause) => error.context(cause),
+            Condition::Any(_) | Condition::Administrator => error,
+        })
     }
 }
 

@@ -526,7 +526,15 @@ fn placement(table: &mut Table) {
         .add("ListResources", list(RESOURCES, filters::ha_resources))
         .add("ListGroups ListRules", audit())
         .add(
-            "SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule Disarm Arm",
+            "SetResource",
+            by_request(
+                Manage,
+                "`Sys.Console` on `/`; to create or move a replica, `VM.Replicate` on the guest",
+                super::replicas::set_resource,
+            ),
+        )
+        .add(
+            "RemoveResource SetGroup RemoveGroup SetRule RemoveRule Disarm Arm",
             cluster(Manage, &[SysConsole]),
         )
         .add(

@@ -166,6 +166,8 @@ impl Checker {
             "datacenter.cfg",
             "registered-tags: t102\nuser-tag-access: user-allow=existing,user-allow-list=web\n",
         );
+        store.put("storage.cfg", "dir: prod\n\tpath /prod\n\tcontent images\n\tshared 1\n");
+        store.put("replication.cfg", "local: 300-0\n\ttarget n2\n\tmode sync\n");
         vm(100, "dev", "vmbr0");
         vm(102, "prod", "vmbr1");
         vm(200, "prod", "vmbr0");
@@ -175,7 +177,17 @@ impl Checker {
 
     /// Asserts which path and privilege the rejection names; `expected` is empty if the call is allowed.
     async fn expect(&self, name: &str, request: impl Message + std::fmt::Debug, expected: &str) {
-        let caller = pool_user();
+        self.expect_of(pool_user(), name, request, expected).await;
+    }
+
+    /// The same for another caller.
+    async fn expect_of(
+        &self,
+        caller: Caller,
+        name: &str,
+        request: impl Message + std::fmt::Debug,
+        expected: &str,
+    ) {
         let mut required = entry(name).requirements(request.encode_to_vec().into(), "n1", &caller).unwrap();
         required.look_up(&self.store).await.unwrap();
         let outcome = match required.check(&caller, name) {
@@ -377,6 +389,49 @@ async fn a_field_that_implies_another_call_requires_its_privileges() {
     checker.expect("GuestService/Stop", request, missing).await;
     let request = migration::MigrateRequest { vmid, queue_for_ha, ..Default::default() };
     checker.expect("MigrationService/Migrate", request, missing).await;
+}
+
+#[tokio::test]
+async fn ha_creates_or_moves_a_replica_only_for_a_user_who_may_replicate_the_vm() {
+    const ADD: &str = "HA would replicate the VM's local disks, unless you add it with '--replica none'";
+    const NEW: &str =
+        "HA would replicate the VM's local disks, unless you add it afterwards with '--replica none'";
+    const SET: &str = "the option 'replica' changes the VM's replication";
+    let with = |more: &str| {
+        let privileges = "Sys.Console,VM.Allocate,VM.Clone,VM.Config.Disk,Datastore.AllocateSpace,SDN.Use";
+        let text = format!("user:al@pve:1:0::::::\nrole:Ha:{privileges}{more}:\nacl:1:/:al@pve:Ha:\n");
+        user(AccessControl::parse(text.as_bytes()).permissions("al@pve"))
+    };
+    let checker = Checker::new();
+    for (sid, add, replica, expected) in [
+        ("vm:100", true, "", ADD),
+        ("100", true, "n2", ADD),
+        ("vm:100", true, "none", ""),
+        ("vm:100", false, "", ""),
+        ("vm:100", false, "auto", SET),
+        ("vm:200", true, "", ""),
+        ("vm:300", true, "", ""),
+        ("vm:300", false, "n3", SET),
+    ] {
+        let request = quorate_proto::ha::v1::SetResourceRequest {
+            sid: sid.into(),
+            add,
+            replica: replica.into(),
+            ..Default::default()
+        };
+        checker.expect_of(with(""), "HaService/SetResource", request.clone(), expected).await;
+        checker.expect_of(with(",VM.Replicate"), "HaService/SetResource", request, "").await;
+    }
+    let setup = Some(api::GuestSetup { ha: true, ..Default::default() });
+    for (storage, expected) in [("dev", NEW), ("prod", "")] {
+        let entries = entries(&format!("scsi0:{storage}:1"));
+        let request = api::CreateRequest { vmid: 400, entries, setup: setup.clone(), ..Default::default() };
+        checker.expect_of(with(""), "GuestService/Create", request, expected).await;
+        let (storage, setup) = (storage.to_owned(), setup.clone());
+        let request =
+            api::CloneGuestRequest { vmid: 200, new_vmid: 400, storage, setup, ..Default::default() };
+        checker.expect_of(with(""), "BackupService/CloneGuest", request, expected).await;
+    }
 }
 
 #[tokio::test]
