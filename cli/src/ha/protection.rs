@@ -35,7 +35,7 @@ impl Protection {
         matches!(&*self.state, "unprotected" | "blocked" | "error")
     }
 
-    /// What follows the state in a line: the time, the reason and the remedy.
+    /// The time, the reason and the remedy, which follow the state in a line.
     pub(crate) fn details(&self) -> String {
         let parts = [
             (" since ", self.since.as_deref().unwrap_or_default()),

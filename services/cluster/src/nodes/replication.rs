@@ -141,8 +141,8 @@ pub(crate) async fn remove(store: &ConfigStore, node: &str, unix_time: u64) -> R
     Ok(removal)
 }
 
-/// The running guests with a copy on a node whose synchronous replica is about to become current, each with that replica's node.
-pub(crate) async fn resyncing(store: &ConfigStore, node: &str) -> Result<Vec<(Vmid, String)>> {
+/// The running guests with a copy on a node whose synchronous replica is about to become current, each with its record.
+pub(crate) async fn resyncing(store: &ConfigStore, node: &str) -> Result<Vec<(Vmid, sync::Record)>> {
     let jobs = config(store).await?.map(|(config, _)| config.jobs()).unwrap_or_default();
     let mut found = Vec::new();
     if !jobs.iter().any(|job| job.mode == Mode::Sync) {
@@ -155,7 +155,7 @@ pub(crate) async fn resyncing(store: &ConfigStore, node: &str) -> Result<Vec<(Vm
             && jobs.iter().filter(|job| job.id.vmid == vmid).any(Job::is_active)
             && store.get(&lease::path(vmid)).await?.is_some()
         {
-            found.push((vmid, record.replica));
+            found.push((vmid, record));
         }
     }
     Ok(found)

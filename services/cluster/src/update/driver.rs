@@ -131,12 +131,15 @@ impl Driver {
             local.drain_obstacles.extend(updates.stale_locks(name).await);
         }
         let votes = updates.node.require_quorum("cannot continue the rolling update").await?;
-        if is_own_turn && matches!(step, Step::Check | Step::Wait) {
+        if is_own_turn && (needs_all || step == Step::Wait) {
             let mut resyncing = crate::nodes::replication::resyncing(&updates.node.store, name).await?;
             // A replica on a removed node never catches up.
-            resyncing.retain(|(_, replica)| votes.nodes.iter().any(|node| node.name == *replica));
-            local.resyncing =
-                resyncing.iter().map(|(vmid, node)| format!("guest {vmid} on node '{node}'")).collect();
+            resyncing.retain(|(_, it)| votes.nodes.iter().any(|node| node.name == it.replica));
+            for (vmid, copies) in resyncing {
+                let replica = format!("guest {vmid} on node '{}'", copies.replica);
+                local.only_copies.extend((copies.primary == name).then(|| replica.clone()));
+                local.resyncing.push(replica);
+            }
         }
         let responses = updates.query(&votes, (!needs_all).then_some(name)).await;
         Ok(Facts { local, ..observe::facts(&votes, &responses) })

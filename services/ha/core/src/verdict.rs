@@ -16,7 +16,7 @@ use crate::{
     status::{self, Mode, Service, State},
 };
 
-/// What HA can do for a guest.
+/// The degree to which HA protects a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protection {
     /// It runs, and would restart on another node if its node failed now.
@@ -300,7 +300,7 @@ impl Situation<'_> {
         }
     }
 
-    /// What keeps any other node from taking a guest over.
+    /// The verdict on a guest that no other node can take over, because of its own state or because HA is disarmed.
     fn own_obstacle(&self, sid: Sid, node: &str, exemption: Option<Exemption<'_>>) -> Option<Verdict> {
         let vmid = sid.vmid();
         let replicas = self.inventory.replicas(vmid);
@@ -393,16 +393,24 @@ impl Situation<'_> {
                 "the copy on {target} has writes that the VM lacks; save what you need from it, then run 'pvesr update {id} --discard-replica'"
             ),
             _ if !self.members.contains(target) => {
-                format!("bring {target} back, or run 'ha-manager set {sid} --replica NODE'")
+                let minutes = self.inventory.datacenter().replica_timeout().as_secs().div_ceil(60);
+                format!(
+                    "bring {target} back, or run 'ha-manager set {sid} --replica NODE'; after {minutes} min, HA does that if a node is suitable"
+                )
             }
             sync::State::Syncing => {
                 let origin = if is_new { Origin::Request } else { Origin::Guest };
                 return (origin, format!("wait for the copy; {details} shows its progress"));
             }
+            sync::State::Stale if self.inventory.has_linked_disk(vmid) => {
+                let is_copying = self.inventory.guest(vmid).is_some_and(|guest| guest.lock.is_some());
+                let remedy = format!(
+                    "wait until the linked clone is a full copy; 'pvesr log {id}' shows any obstacle"
+                );
+                return (if is_copying { Origin::Request } else { Origin::Guest }, remedy);
+            }
             sync::State::Stale if is_new => {
-                format!(
-                    "if the VM has not been started since the job was created, run 'qm reboot {vmid}'; otherwise see 'pvesr log {id}'"
-                )
+                format!("wait for the first copy to begin; {details} shows any obstacle")
             }
             sync::State::Stale => format!("check {target} and its storage; 'pvesr log {id}' has the details"),
             sync::State::Current => "remove that cause".to_owned(),

@@ -25,31 +25,34 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The pause before a replica that could not be replaced is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// A replica that is not current.
+/// A replica that is not current, or whose node takes no guests.
 #[derive(Debug)]
 struct Wait {
     job: SyncJob,
     number: u32,
-    is_online: bool,
+    /// Its node is online, and is not in maintenance.
+    is_available: bool,
     /// Why the last attempt has failed, and when.
     failure: Option<(String, Instant)>,
 }
 
-/// The replicas of all running VMs that are not current, by VMID.
+/// Those replicas of all running VMs, by VMID.
 #[derive(Debug, Default)]
 struct Waits(BTreeMap<u32, Wait>);
 
 impl Waits {
-    /// Takes the present records. `elapsed` is the time since the last call.
-    fn observe(&mut self, inventory: &Inventory, members: &BTreeSet<String>, elapsed: Duration) {
+    /// Takes the present records, and the nodes that are `available`. `elapsed` is the time since the last call.
+    fn observe(&mut self, inventory: &Inventory, available: &BTreeSet<String>, elapsed: Duration) {
         let mut before = std::mem::take(&mut self.0);
-        for (id, record) in inventory.running_sync_jobs().filter(|(_, record)| record.state != State::Current)
-        {
-            let (vmid, is_online) = (id.vmid.get(), members.contains(&record.replica));
+        for (id, record) in inventory.running_sync_jobs() {
+            let (vmid, is_available) = (id.vmid.get(), available.contains(&record.replica));
+            if is_available && record.state == State::Current {
+                continue;
+            }
             let known = before
                 .remove(&vmid)
-                .filter(|it| it.job.replica == record.replica && it.is_online == is_online);
-            let step = if record.state == State::Stale { elapsed } else { Duration::ZERO };
+                .filter(|it| it.job.replica == record.replica && it.is_available == is_available);
+            let step = if record.state == State::Stale || !is_available { elapsed } else { Duration::ZERO };
             let (waited, failure) = known.map(|it| (it.job.waited + step, it.failure)).unwrap_or_default();
             let job = SyncJob {
                 vmid,
@@ -59,7 +62,7 @@ impl Waits {
                 waited,
                 is_postponed: failure.as_ref().is_some_and(|(_, time)| time.elapsed() < RETRY_DELAY),
             };
-            self.0.insert(vmid, Wait { job, number: id.number, is_online, failure });
+            self.0.insert(vmid, Wait { job, number: id.number, is_available, failure });
         }
     }
 }
@@ -78,6 +81,11 @@ fn is_reliable(view: &View) -> bool {
     view.snapshot.is_current && cluster.in_cluster && cluster.quorate && cluster.writable
 }
 
+/// The nodes that are online and not in maintenance.
+fn available(view: &View) -> BTreeSet<String> {
+    &view.cluster.members - &view.snapshot.files.manager().maintenance
+}
+
 impl Healer {
     pub(crate) fn new(name: String, store: Store, protector: Protector) -> Self {
         Self { name, store, protector, waits: Waits::default() }
@@ -94,7 +102,7 @@ impl Healer {
                 if !is_reliable(&view) {
                     continue;
                 }
-                self.waits.observe(&view.inputs.inventory, &view.cluster.members, elapsed);
+                self.waits.observe(&view.inputs.inventory, &available(&view), elapsed);
                 if self.may_be_due(&view)
                     && let Err(error) = self.round().await
                 {
@@ -108,8 +116,8 @@ impl Healer {
     /// A cheap test that spares the model while no replica of this node's VMs has waited for long.
     fn may_be_due(&self, view: &View) -> bool {
         let inventory = &view.inputs.inventory;
-        self.waits.0.values().any(|Wait { job, is_online, .. }| {
-            let limit = if *is_online { STALL } else { inventory.datacenter().replica_timeout() };
+        self.waits.0.values().any(|Wait { job, is_available, .. }| {
+            let limit = if *is_available { STALL } else { inventory.datacenter().replica_timeout() };
             (job.waited >= limit || !view.cluster.nodes.contains(&job.replica))
                 && !(job.is_postponed || job.is_diverged)
                 && inventory.guest(job.vmid).is_some_and(|guest| guest.node == self.name)
@@ -121,7 +129,7 @@ impl Healer {
         let digest = edit::digest(&self.store.text(REPLICATION_CFG).await?);
         let view = self.protector.models.recent().await?;
         let Some(quorum) = view.cluster.replication.filter(|_| is_reliable(&view)) else { return Ok(()) };
-        self.waits.observe(&view.inputs.inventory, &view.cluster.members, Duration::ZERO);
+        self.waits.observe(&view.inputs.inventory, &available(&view), Duration::ZERO);
         let jobs: Vec<SyncJob> = self.waits.0.values().map(|wait| wait.job.clone()).collect();
         let node = self.name.clone();
         let decision = compute(move || {
@@ -195,6 +203,10 @@ mod tests {
             (&stale, "hp2", Some(1)),
             (&syncing, "hp2", Some(1)),
             (&stale, "hp2", Some(2)),
+            (&current, "hp2", None),
+            (&current, "hp3", Some(0)),
+            (&current, "hp3", Some(1)),
+            (&lost, "hp3", Some(2)),
             (&current, "hp2", None),
             (&lost, "hp3", Some(0)),
             (&lost, "hp3", Some(1)),

@@ -102,12 +102,16 @@ fn plan(model: &Cluster, jobs: &[Job], sid: Sid, guest: &Guest, wish: &Wish) -> 
         Ok(target) => target,
         Err(cause) => return Ok(Plan::Impossible(format!("{cause}; correct that"))),
     };
+    let first_step = match disks.iter().any(|disk| disk.is_linked) {
+        true => format!("makes the linked clone a full copy on node '{}', and then ", guest.node),
+        false => String::new(),
+    };
     let disks = disks.iter().map(|disk| match disk.bytes {
         0 => disk.key.clone(),
         bytes => format!("{} ({})", disk.key, print_size(bytes)),
     });
     let note = format!(
-        "copies {} to node '{}' while the VM runs; HA can recover it there once 'pvesr status' shows OK",
+        "{first_step}copies {} to node '{}' while the VM runs; HA can recover it there once 'pvesr status' shows OK",
         disks.collect::<Vec<_>>().join(", "),
         target.node
     );
@@ -286,6 +290,14 @@ mod tests {
             assert_eq!(found, expected, "{config} {mode:?} {wish}");
         }
         assert!(planned(GuestKind::Vm, LOCAL, None, "hp1").is_err());
+    }
+
+    #[test]
+    fn the_note_says_that_a_linked_clone_becomes_a_full_copy() {
+        let config = "scsi0: local:900/base-900-disk-0.raw/100/vm-100-disk-0.qcow2,size=32G\n";
+        let plan = planned(GuestKind::Vm, config, None, "").unwrap();
+        let start = "makes the linked clone a full copy on node 'hp1', and then copies scsi0 (32G)";
+        assert!(matches!(&plan, Plan::Copy { note, .. } if note.starts_with(start)), "{plan:?}");
     }
 
     #[test]

@@ -57,8 +57,10 @@ pub struct Local {
     /// Why its guests cannot be moved away. Only read in the step `Check`.
     pub drain_obstacles: Vec<String>,
     /// The running guests with a copy of their disks on it whose replica is about to become current, as `guest 100 on node 'a'`.
-    /// Only read in the steps `Check` and `Wait`.
+    /// Only read in the steps `Check` and `Wait`, and before a command is launched.
     pub resyncing: Vec<String>,
+    /// Those of them that run on it, and so have their only current copy there.
+    pub only_copies: Vec<String>,
     /// The job with the ID [`Record::job`](crate::Record::job).
     pub job: Job,
     /// That job's output from [`Record::output_offset`](crate::Record::output_offset) on. Read it after `job`.

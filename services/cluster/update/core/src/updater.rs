@@ -170,7 +170,7 @@ impl Updater {
                 if !problems.is_empty() {
                     return Next::Wait(Wait::Node, problems.join("; "));
                 }
-                if let Some(wait) = wait_for_replicas(next, facts) {
+                if let Some(wait) = wait_for_replicas(next, &facts.local.resyncing) {
                     return wait;
                 }
                 let text = if node.was_in_maintenance {
@@ -286,7 +286,7 @@ fn check(next: &mut Record, node: &Node, facts: &Facts) -> Next {
     if !obstacles.is_empty() {
         return Next::Wait(Wait::Check, obstacles.join("; "));
     }
-    if let Some(wait) = wait_for_replicas(next, facts) {
+    if let Some(wait) = wait_for_replicas(next, &facts.local.resyncing) {
         return wait;
     }
     if let Some(node) = next.current_mut() {
@@ -297,9 +297,8 @@ fn check(next: &mut Record, node: &Node, facts: &Facts) -> Next {
 }
 
 /// A guest moves without a copy of its disks, and survives the failure of its node, only while its replica is current.
-fn wait_for_replicas(record: &Record, facts: &Facts) -> Option<Next> {
-    let (first, others) =
-        facts.local.resyncing.split_first().filter(|_| record.state != State::Cancelling)?;
+fn wait_for_replicas(record: &Record, replicas: &[String]) -> Option<Next> {
+    let (first, others) = replicas.split_first().filter(|_| record.state != State::Cancelling)?;
     let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
     let what = format!(
         "the replica of {first} is not current{more}; see 'pvesr status --all', or disable its job to continue without it"
@@ -361,6 +360,10 @@ fn launch(next: &mut Record, node: &Node, facts: &Facts) -> Next {
             next.enter(Step::Wait, "waiting until it is healthy and in sync");
         }
         _ => {
+            // A VM that was left on the node may have lost its replica since the check.
+            if let Some(wait) = wait_for_replicas(next, &facts.local.only_copies) {
+                return wait;
+            }
             // Its own daemons may need the reboot to work again.
             let others = facts.members.keys().filter(|name| **name != node.name);
             let mut obstacles: Vec<String> = others.flat_map(|name| facts.problems_of(name)).collect();

@@ -187,6 +187,18 @@ fn a_node_waits_for_its_replicas_before_its_drain_and_its_return_but_not_for_eve
 }
 
 #[test]
+fn a_node_is_not_rebooted_while_it_has_the_only_current_copy_of_a_running_vm() {
+    let mut cluster = Cluster::new();
+    cluster.reach("b", Step::Reboot);
+    let boot = cluster.host("b").local.boot.clone();
+    cluster.host("b").local.only_copies = vec!["guest 100 on node 'a'".to_owned()];
+    (0..1000).for_each(|_| cluster.tick());
+    assert_eq!((cluster.steps()[1], &cluster.host("b").local.boot), (Step::Reboot, &boot));
+    cluster.host("b").local.only_copies.clear();
+    assert_eq!(cluster.settle(), State::Succeeded);
+}
+
+#[test]
 fn each_node_is_updated_once_and_keeps_its_maintenance_mode_and_its_reboot_policy() {
     let mut cluster = Cluster::new();
     cluster.host("b").local.maintenance = Maintenance::Drained;

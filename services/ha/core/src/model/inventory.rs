@@ -249,6 +249,11 @@ impl Inventory {
         self.configs.get(&vmid).is_some_and(|config| self.local_disks(config).next().is_some())
     }
 
+    /// Whether one of those volumes belongs to a linked clone.
+    pub(crate) fn has_linked_disk(&self, vmid: u32) -> bool {
+        self.configs.get(&vmid).is_some_and(|config| self.local_disks(config).any(|disk| disk.is_linked))
+    }
+
     /// The valid replication jobs of a guest.
     #[must_use]
     pub fn replication_jobs(&self, vmid: u32) -> &[Job] {
@@ -286,7 +291,7 @@ impl Inventory {
         }
     }
 
-    /// What ties a guest to its node, so that no other node could take it over: a host device, or a local volume without a replica.
+    /// The reason for which no other node could take a guest over: a host device, or a local volume without a replica.
     #[must_use]
     pub fn pin(&self, vmid: u32) -> Option<String> {
         let config = self.configs.get(&vmid).filter(|_| self.storages.is_some())?;

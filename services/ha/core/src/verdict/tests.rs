@@ -196,7 +196,7 @@ fn a_replicated_guest_has_the_time_of_its_record_and_the_remedy_for_its_job() {
     );
     lab.write("replication.cfg", job);
     lab.write(&path, &sync::Record::new("hp1", "hp2", 1, 50).print());
-    assert_eq!(lab.shows("unprotected", "", "qm reboot 100").since, Some(50));
+    assert_eq!(lab.shows("unprotected", "", "wait for the first copy").since, Some(50));
     lab.members.remove("hp2");
     lab.shows("unprotected", "", "bring hp2 back");
     lab.write("replication.cfg", &format!("{job}\tdisable 1\n"));

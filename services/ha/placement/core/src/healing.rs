@@ -24,8 +24,8 @@ pub struct SyncJob {
     pub state: State,
     /// The replica has writes that the VM lacks.
     pub is_diverged: bool,
-    /// How long the replica's node has been offline. If it is online: how long the replica has been stale since then, or since
-    /// it was last current.
+    /// How long the replica's node has been offline or in maintenance. Otherwise, how long the replica has been stale since then,
+    /// or since it was last current.
     pub waited: Duration,
     /// An attempt to move the replica has just failed.
     pub is_postponed: bool,
@@ -38,7 +38,7 @@ pub struct Healing<'a> {
     pub node: &'a str,
     /// The jobs of all nodes.
     pub jobs: &'a [SyncJob],
-    /// How long a replica's node may be offline.
+    /// How long a replica's node may be offline or in maintenance.
     pub timeout: Duration,
     /// The quorum rests on an override, so the absent nodes may have a history of their own.
     pub is_overridden: bool,
@@ -60,9 +60,10 @@ impl Planner<'_> {
     /// to the same target.
     #[must_use]
     pub fn heal(&self, healing: &Healing<'_>) -> Option<Replacement> {
-        let is_online = |name: &str| {
-            self.host_index(name).is_some_and(|host| self.hosts[host].state != NodeState::Offline)
-        };
+        let state = |name: &str| self.host_index(name).map(|host| self.hosts[host].state);
+        let is_online = |name: &str| state(name).is_some_and(|state| state != NodeState::Offline);
+        // HA recovers no guest on a node in maintenance, so even a current replica there does not protect the VM.
+        let is_drained = |name: &str| state(name) == Some(NodeState::Maintenance);
         if healing.is_overridden || !is_online(healing.node) {
             return None;
         }
@@ -81,12 +82,16 @@ impl Planner<'_> {
         let mut own = jobs.filter(|(job, guest)| {
             guest.node == healing.node
                 && guest.target.is_none()
-                && job.state == State::Stale
+                && (job.state == State::Stale || (job.state == State::Current && is_drained(&job.replica)))
                 && !job.is_postponed
         });
         own.find_map(|(SyncJob { vmid, replica, waited, .. }, guest)| {
             let cause = if !self.cluster.nodes.contains_key(replica) {
                 format!("node '{replica}' was removed from the cluster")
+            } else if is_drained(replica) {
+                let limit = healing.timeout.as_secs();
+                (*waited >= healing.timeout)
+                    .then(|| format!("node '{replica}' has been in maintenance for more than {limit} s"))?
             } else if is_online(replica) {
                 // The free space alone proves nothing, because the replica may already take its share.
                 format!(

@@ -55,6 +55,8 @@ pub struct Disk {
     pub is_attached: bool,
     /// A snapshot of the guest includes it.
     pub has_snapshots: bool,
+    /// It has a template's base image, so a replication job first copies it in full.
+    pub is_linked: bool,
     /// It is an ISO image, which no migration or replication copies.
     pub is_iso: bool,
     /// It is an ISO image in a CD drive, which a recovery ejects rather than wait for it.
@@ -130,6 +132,7 @@ impl Needs {
                 is_everywhere: reference.is_shared || reference.is_cloudinit(),
                 is_attached,
                 has_snapshots,
+                is_linked: reference.volume().is_some_and(|volume| volume.base().is_some()),
                 is_iso: reference.target == Target::Iso,
                 is_ejectable: reference.is_ejectable(),
             }),

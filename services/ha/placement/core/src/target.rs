@@ -38,7 +38,7 @@ struct Candidate {
     target: Target,
     rank: Rank,
     free_memory: Option<u64>,
-    /// What the copy leaves on the fullest of the VM's storages.
+    /// The free space after the copy, on the fullest of the VM's storages.
     free_space: Option<u64>,
 }
 

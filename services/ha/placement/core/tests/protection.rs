@@ -157,6 +157,20 @@ impl Scene {
 }
 
 #[test]
+fn a_current_replica_leaves_a_node_that_stays_in_maintenance() {
+    let mut scene = Scene::new();
+    node(&mut scene.lab, "n4").state = NodeState::Maintenance;
+    for (state, waited, expected) in [
+        (State::Current, TIMEOUT / 2, "wait"),
+        (State::Syncing, TIMEOUT, "wait"),
+        (State::Current, TIMEOUT, "100 to n2"),
+    ] {
+        (scene.jobs[0].state, scene.jobs[0].waited) = (state, waited);
+        assert_eq!(scene.decision(), expected, "{state} for {waited:?}");
+    }
+}
+
+#[test]
 fn only_a_stale_replica_on_a_lost_or_full_node_is_replaced_and_the_copies_are_queued() {
     type Case = (&'static str, fn(&mut Scene), &'static str);
     let cases: [Case; 21] = [

@@ -177,11 +177,10 @@ impl Record {
         serde_json::to_string(&Format::V1.marked(self)).expect("a record has only string keys")
     }
 
-    /// Whether a running VM with an active job makes the replica current by itself. A new job may wait for a restart of the VM.
+    /// Whether a running VM with an active job makes the replica current by itself.
     #[must_use]
     pub fn awaits_resync(&self) -> bool {
-        let is_new = self.unprotected.is_some_and(|unprotected| unprotected.cause == Cause::Created);
-        !self.is_diverged && (self.state == State::Syncing || (self.state == State::Stale && !is_new))
+        !self.is_diverged && self.state != State::Current
     }
 
     /// The next version, otherwise unchanged.
@@ -312,6 +311,14 @@ mod tests {
         assert_eq!(current.unprotected, None);
         let retried = current.stale(Cause::ReplicaLost, 20).syncing().next_generation(Cause::UncleanStop, 30);
         assert_eq!(retried.unprotected, Some(Unprotected { since: 20, cause: Cause::ReplicaLost }));
+    }
+
+    #[test]
+    fn a_new_job_makes_its_replica_current_by_itself_and_a_diverged_one_does_not() {
+        let new = Record::new("hp1", "hp2", 0, 10);
+        assert!(new.awaits_resync() && new.syncing().awaits_resync());
+        assert!(!new.syncing().current().awaits_resync());
+        assert!(!Record { is_diverged: true, ..new }.awaits_resync());
     }
 
     #[test]
