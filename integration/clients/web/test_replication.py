@@ -1,4 +1,4 @@
-"""HA for VMs on local disks: the choice of a replica, its state, and the list of jobs."""
+"""HA for VMs on local disks: the switch for a replica, its state, and the list of jobs."""
 
 import json
 
@@ -7,7 +7,7 @@ from case import Case
 from cluster import on
 
 DIALOG = "[role=dialog]"
-REPLICA = "Replicate local disks to"
+REPLICA = "Replicate its local disks"
 
 
 class Replication(Case):
@@ -24,17 +24,17 @@ class Replication(Case):
         self.addCleanup(self.destroy, 400)
         self.as_root("/guest/400/summary")
         page.menu("More", "High availability")
-        page.choose(REPLICA, "hp2")
         page.sees("cannot be replicated", "ide0: an IDE disk", within=DIALOG)
         page.click("Cancel")
 
         on("hp1", "qm disk unlink 400 --idlist ide0 --force")
         on("hp1", "qm start 400")
         page.menu("More", "High availability")
-        page.choose(REPLICA, "hp2")
+        page.sees(REPLICA, within=DIALOG)
         self.assertEqual(audit(page, "dialog-ha-replica", DIALOG), [])
         page.click("Add to HA")
-        page.sees("To hp2", "Current", within="main", seconds=120)
+        page.sees("To hp", "Current", within="main", seconds=120)
+        target = json.loads(on("hp1", "pvesr read 400-0"))["target"]
         page.picture("replication-current")
         on("hp1", "ha-manager remove vm:400")
         on("hp1", "qm disk resize 400 virtio0 32M")
@@ -48,7 +48,7 @@ class Replication(Case):
         page.sees("Current", within="main")
 
         page.click("Jobs", "link")
-        page.sees("400-0", "hp1 → hp2", "Synchronous", "Current", within="main table")
+        page.sees("400-0", f"hp1 → {target}", "Synchronous", "Current", within="main table")
         page.menu("Actions*", "Edit")
         page.fill("Comment", "database")
         page.click("Save")
@@ -63,7 +63,7 @@ class Replication(Case):
         page.menu("Actions*", "Remove")
         page.click("Remove")
         page.sees("No replication jobs")
-        self.assertNotIn("vm-400-", on("hp2", "pvesm list local"))
+        self.assertNotIn("vm-400-", on(target, "pvesm list local"))
 
         page.click("Create job")
         page.choose("Guest", "400 (db)")
@@ -71,23 +71,21 @@ class Replication(Case):
         page.click("Create", within=DIALOG)
         page.sees("hp1 → hp3", "Current", within="main table", seconds=120)
 
-    def test_uefi_variables_need_an_acceptance(self):
+    def test_a_vm_that_opts_out_gets_its_replica_later(self):
         page = self.page
-        disks = "--virtio0 local:0.001,format=raw --efidisk0 local:0,efitype=4m,format=raw"
-        on("hp1", f"qm create 402 --memory 32 --kvm 0 --bios ovmf {disks}")
+        on("hp1", "qm create 402 --memory 32 --kvm 0 --virtio0 local:0.001,format=qcow2")
         self.addCleanup(self.destroy, 402)
         self.as_root("/guest/402/summary")
         page.menu("More", "High availability")
-        page.choose(REPLICA, "hp2")
+        page.click(REPLICA, "checkbox")
         page.choose("Requested state", "Stopped")
-        page.sees("a failover can lose the latest one", within=DIALOG)
         page.click("Add to HA")
-        page.sees("This field is required", within=DIALOG)
+        page.sees("HA now manages")
         self.assertNotIn("402-0", on("hp1", "pvesr list"))
-        page.click("Accept a delay for UEFI and TPM state", "checkbox")
-        page.click("Add to HA")
-        page.sees("To hp2", within="main")
-        self.assertEqual(json.loads(on("hp1", "pvesr read 402-0"))["async-efi-tpm"], 1)
+        page.menu("More", "High availability")
+        page.click(REPLICA, "checkbox")
+        page.click("Save")
+        page.sees("To hp", within="main")
 
     def fill_new_vm(self, vmid):
         page = self.page
@@ -103,22 +101,13 @@ class Replication(Case):
         page.fill("Disk size", "1")
         page.click("Protect with HA", "checkbox")
 
-    def test_a_new_vm_gets_no_replica_that_the_form_did_not_show(self):
-        page = self.page
-        self.fill_new_vm(403)
-        page.choose(REPLICA, "No other node")
-        page.click("Create", within=DIALOG)
-        self.addCleanup(self.destroy, 403)
-        page.sees("403 (app)", "Running", "HA: not protected", within=".page-head")
-        self.assertNotIn("403-0", on("hp1", "pvesr list"))
-
     def test_a_new_vm_is_replicated_from_its_first_start(self):
         page = self.page
         self.fill_new_vm(401)
-        page.choose(REPLICA, "hp3")
+        page.sees("Its disks get a replica on another node", within=DIALOG)
         page.picture("dialog-create-replicated")
         page.click("Create", within=DIALOG)
         self.addCleanup(self.destroy, 401)
-        page.sees("To hp3", "Current", within="main", seconds=120)
+        page.sees("To hp", "Current", within="main", seconds=120)
         [job] = json.loads(on("hp2", "pvesr status --guest 401 -o json"))
         self.assertEqual((job["recoverable"], job["restart_needed"]), (True, False))

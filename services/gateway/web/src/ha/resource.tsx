@@ -8,9 +8,8 @@ import { client, guestClient } from "../api/client.js";
 import { isMissing, sentence } from "../api/errors.js";
 import type { GuestDialogProps } from "../guests/actions/menu.js";
 import { titleOf } from "../guests/actions/rules.js";
-import { addJob, useJobs } from "../replication/api.js";
-import { syncJob } from "../replication/async-state.js";
-import { ReplicaField } from "../replication/replica-field.js";
+import { useJobs } from "../replication/api.js";
+import { mayReplicate, ReplicaField } from "../replication/replica-field.js";
 import { JobState } from "../replication/state.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { can, canGuest } from "../state/permissions.js";
@@ -77,23 +76,25 @@ export function removeResource(sid: string, removed: () => void): void {
 }
 
 /**
- * What would keep HA from recovering a guest on another node, or on that of the `replica` that it is to get. HA's verdict
- * covers only a guest that it runs, as it is now.
+ * The obstacles to a guest's recovery on another node, apart from its local disks if it `getsReplica`. HA's verdict covers
+ * only a guest that it runs, as it is now.
  */
-function Readiness({ guest, replica }: { guest: GuestResource; replica: string }) {
+function Readiness({ guest, getsReplica }: { guest: GuestResource; getsReplica: boolean }) {
   const { data, error } = useQuery(
     (signal) => client(PlacementService).explainGuest({ vmid: guest.vmid, scenario: Scenario.FAILURE }, { signal }),
     [guest.vmid],
     { enabled: can("/", "Sys.Audit") && canGuest(guest, "VM.Audit") },
   );
   if (error) return <Notice tone="warn">Whether HA could recover this guest is unknown: the check has failed.</Notice>;
-  if (replica) {
-    const objections = data?.nodes.find(({ node }) => node === replica)?.objections ?? [];
-    const left = objections.filter(({ code }) => code !== "local-disk");
-    if (left.length === 0) return null;
+  const others = data?.nodes.filter(({ node }) => node !== guest.node) ?? [];
+  if (getsReplica && others.some(({ objections }) => objections.some(({ code }) => code === "local-disk"))) {
+    const left = others.map(({ node, objections }) =>
+      objections.filter(({ code }) => code !== "local-disk").map(({ message }) => `Node ${node} ${message}.`),
+    );
+    if (left.some((objections) => objections.length === 0)) return null;
     return (
-      <Notice tone="warn" title={`It may not be recoverable on ${replica}.`}>
-        {left.map(({ message }) => `Node ${replica} ${message}.`).join(" ")}
+      <Notice tone="warn" title="It may not be recoverable on another node.">
+        {left.flat().join(" ")}
       </Notice>
     );
   }
@@ -138,33 +139,28 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
     initial: {
       ...stored,
       failback: stored.failback !== "0",
-      replica: "",
-      asyncState: false,
+      replicate: !resource,
       vmid: String(resource ? vmidOf(resource.sid) : (given?.vmid ?? "")),
     },
     errors: { HA_RESOURCE_EXISTS: "HA already manages this guest." },
     fields: { HA_GROUP_UNKNOWN: "group" },
-    submit: async ({ vmid, failback, replica, asyncState, ...values }) => {
+    submit: async ({ vmid, failback, replicate: _, ...values }) => {
       const settings = changes(stored, { ...values, failback: failback ? "1" : "0" });
-      // The job comes first, because it has options that HA does not take.
-      if (replica) {
-        await addJob(guest ?? { vmid: Number(vmid) }, syncJob(replica, asyncState));
-        form.set("replica", "");
-      }
-      const { warnings } = await guestClient(HaService, guest).setResource({
+      const { notes, warnings } = await guestClient(HaService, guest).setResource({
         sid: resource?.sid ?? (guest ? sidOf(guest) : vmid),
         settings,
         add: !resource,
-        // The job, if the user chose one, exists by now. Without this value, HA would choose a node itself.
-        replica: resource ? "" : "none",
+        replica: wantsReplica ? "auto" : resource ? "" : "none",
       });
       if (!resource) toast(`HA now manages ${guest ? titleOf(guest) : vmid}.`);
+      for (const note of notes) toast(sentence(note), "off");
       for (const warning of warnings) toast(sentence(warning), "warn");
     },
   });
-  const { vmid, state, group, replica } = form.values;
+  const { vmid, state, group, replicate } = form.values;
   const guest: GuestResource | undefined = useSeenGuest(Number(vmid));
   const { data: jobs } = useJobs(guest);
+  const wantsReplica: boolean = replicate && guest !== undefined && mayReplicate(guest);
   const effect =
     guest &&
     (isRunning(guest)
@@ -205,8 +201,8 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
           Replica on {job.target}: <JobState job={job} />
         </div>
       ))}
-      {guest && (replica || !isRunning(guest) || !isManaged(guest)) && (
-        <Readiness key={guest.vmid} guest={guest} replica={replica} />
+      {guest && (wantsReplica || !isRunning(guest) || !isManaged(guest)) && (
+        <Readiness key={guest.vmid} guest={guest} getsReplica={wantsReplica && !jobs?.length} />
       )}
       <SelectField form={form} name="state" label="Requested state" options={WANTED} hint={effect || undefined} />
       {groupNames.length > 1 && (

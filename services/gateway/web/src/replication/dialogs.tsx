@@ -1,7 +1,6 @@
 // Creating, editing and removing a job, and its log.
 import type { ReplicationJob } from "../../gen/quorate/guest/v1/replication_pb.js";
 import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
-import { isOn } from "../api/properties.js";
 import { canGuest } from "../state/permissions.js";
 import { guestLabel, guests, nodes } from "../state/resources.js";
 import { useSeenGuest } from "../state/seen-guest.js";
@@ -17,7 +16,6 @@ import {
   useQuery,
 } from "../ui/index.js";
 import { addJob, changeJob, jobsApi, REFRESH, settingsOf } from "./api.js";
-import { ASYNC_STATE, AsyncStateField, syncJob } from "./async-state.js";
 import { JobCheck } from "./replica-field.js";
 import { isSync } from "./state.js";
 
@@ -37,7 +35,6 @@ const SCHEDULES = ["*/1", "*/5", "*/15", "*/30", "hourly", "daily"];
 export function JobDialog({ job, saved, close }: Omit<Props, "job"> & { job?: ReplicationJob }) {
   const present = job ? settingsOf(job) : {};
   const { mode: storedMode = "scheduled", schedule = "", rate = "", comment = "" } = present;
-  const wasAsync = isOn(present[ASYNC_STATE]);
   const stored = { mode: storedMode, schedule, rate, comment };
   const form = useForm({
     initial: {
@@ -45,18 +42,16 @@ export function JobDialog({ job, saved, close }: Omit<Props, "job"> & { job?: Re
       mode: job ? storedMode : "sync",
       vmid: job ? String(job.vmid) : "",
       target: job?.target ?? "",
-      asyncState: wasAsync,
     },
-    submit: async ({ vmid, target, asyncState, ...values }) => {
+    submit: async ({ vmid, target, ...values }) => {
       if (values.mode === "sync") values.schedule = "";
       const changed = Object.entries(values).filter(([key, value]) => value !== stored[key as keyof typeof stored]);
       const settings = Object.fromEntries(changed);
-      if (values.mode === "sync" && asyncState !== wasAsync) settings[ASYNC_STATE] = asyncState ? "1" : "";
       await (job ? changeJob(job, settings, guest) : addJob(guest ?? { vmid: Number(vmid) }, { target, ...settings }));
       await saved();
     },
   });
-  const { vmid, target, mode, asyncState } = form.values;
+  const { vmid, target, mode } = form.values;
   const guest: GuestResource | undefined = useSeenGuest(Number(vmid));
   const candidates = guests.value.filter((guest) => canGuest(guest, "VM.Replicate"));
   const title = job ? `Edit replication job ${job.id}` : "Create a replication job";
@@ -88,10 +83,7 @@ export function JobDialog({ job, saved, close }: Omit<Props, "job"> & { job?: Re
         disabled={job !== undefined && isSync(job)}
         hint={mode === "sync" ? "A failover loses no write." : "A failover loses the writes since the last run."}
       />
-      {mode === "sync" && <AsyncStateField form={form} />}
-      {!job && guest && target && (
-        <JobCheck vmid={guest.vmid} settings={mode === "sync" ? syncJob(target, asyncState) : { target, mode }} />
-      )}
+      {!job && guest && target && <JobCheck vmid={guest.vmid} settings={{ target, mode }} />}
       <FieldRow>
         {mode !== "sync" && (
           <TextField form={form} name="schedule" label="Schedule" placeholder="*/15" suggestions={SCHEDULES} mono />

@@ -1,16 +1,12 @@
-// The choice of a node for the synchronous replica of an existing VM, and the check of a new job.
-import { useEffect } from "preact/hooks";
-
+// The switch for the replica of a VM under HA, and the check of a new job.
 import { GuestService } from "../../gen/quorate/guest/v1/guest_pb.js";
 import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../api/client.js";
 import { errorText, sentence } from "../api/errors.js";
 import { canGuest } from "../state/permissions.js";
 import { isContainer } from "../state/resources.js";
-import { type FormState, Notice, SelectField, useQuery } from "../ui/index.js";
+import { CheckField, type FormState, Notice, useQuery } from "../ui/index.js";
 import { checkJob, type Settings } from "./api.js";
-import { AsyncStateField, STATE_DISKS, syncJob } from "./async-state.js";
-import { REPLICA_HINT, REPLICA_LABEL, replicaOptions } from "./targets.js";
 
 /** Why a new job would be rejected, and what it would not protect. */
 export function JobCheck({ vmid, settings }: { vmid: number; settings: Settings }) {
@@ -34,33 +30,27 @@ export function JobCheck({ vmid, settings }: { vmid: number; settings: Settings 
   );
 }
 
-/** Shown only for a VM with local disks. */
-export function ReplicaField<V extends { replica: string; asyncState: boolean }>(props: {
-  form: FormState<V>;
-  guest: GuestResource;
-}) {
+/** Whether the user may have HA replicate a guest's local disks. */
+export const mayReplicate = (guest: GuestResource) => !isContainer(guest) && canGuest(guest, "VM.Replicate");
+
+/** Shown only for a VM with local disks. HA chooses the replica's node. */
+export function ReplicaField<V extends { replicate: boolean }>(props: { form: FormState<V>; guest: GuestResource }) {
   const { form, guest } = props;
   const { vmid, node } = guest;
   const { data } = useQuery((signal) => client(GuestService).getMobility({ vmid }, { signal }), [vmid, node], {
-    enabled: !isContainer(guest) && canGuest(guest, "VM.Replicate") && canGuest(guest, "VM.Migrate"),
+    enabled: mayReplicate(guest) && canGuest(guest, "VM.Migrate"),
   });
-  // The choice must not carry over to another guest.
-  useEffect(
-    () => () => {
-      form.set("replica", "");
-      form.set("asyncState", false);
-    },
-    [vmid],
-  );
-  if (!data?.targets.length || data.localVolumes.every(({ cdrom }) => cdrom)) return null;
-  const options = replicaOptions(data.targets.map((target) => target.node));
-  const { replica } = form.values;
-  const hasState = data.localVolumes.some(({ key }) => STATE_DISKS.includes(key));
+  const target = data?.targets[0]?.node;
+  if (!target || data.localVolumes.every(({ cdrom }) => cdrom)) return null;
   return (
     <>
-      <SelectField form={form} name="replica" label={REPLICA_LABEL} options={options} hint={REPLICA_HINT} />
-      {replica && hasState && <AsyncStateField form={form} required />}
-      {replica && <JobCheck vmid={vmid} settings={syncJob(replica, hasState)} />}
+      <CheckField
+        form={form}
+        name="replicate"
+        label="Replicate its local disks"
+        hint="Every write also goes to another node, so HA can restart the VM there without losing one."
+      />
+      {form.values.replicate && <JobCheck vmid={vmid} settings={{ target, mode: "sync" }} />}
     </>
   );
 }

@@ -1,9 +1,7 @@
 /** The fields that the forms for a VM and for a container share. Each makes its own default choice. */
-import { useEffect, useLayoutEffect, useState } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 
 import { errorText } from "../../api/errors.js";
-import { AsyncStateField } from "../../replication/async-state.js";
-import { REPLICA_HINT, REPLICA_LABEL, replicaNodes, replicaOptions } from "../../replication/targets.js";
 import { AddStorageButton, hasSharedDisks } from "../../shell/create.js";
 import { findNode, findStorage, guests, inMaintenance, isRunning, onlineNodes } from "../../state/resources.js";
 import {
@@ -261,39 +259,19 @@ export function Extras<V extends Common>({ form, hasNic = true }: Props<V> & { h
 }
 
 /** Whether the new guest is started and protected by HA. `storage` will hold its disks, if that is known. */
-export function Launch<V extends Common>(props: Props<V> & { storage: string; isVm?: boolean; hasStateDisk?: boolean }) {
-  const { form, storage, isVm, hasStateDisk } = props;
+export function Launch<V extends Common>({ form, storage, isVm }: Props<V> & { storage: string; isVm?: boolean }) {
   const { ha, node } = form.values;
-  const targets = isVm && ha && mayOnNew(form.values, "VM.Replicate") ? replicaNodes(node, [storage]) : [];
-  const isStale = form.values.replica !== "" && !targets.includes(form.values.replica);
-  useEffect(() => {
-    if (isStale) form.set("replica", "");
-  }, [isStale]);
-  const isPinned = findStorage(node, storage)?.shared === false && !form.values.replica;
+  const isLocal = findStorage(node, storage)?.shared === false;
+  const hint = isVm
+    ? "Its disks get a replica on another node, so a failover loses no write."
+    : `${storage} is not shared, so HA cannot recover the guest on another node.`;
   return (
     <>
       <FieldRow>
         {mayOnNew(form.values, "VM.PowerMgmt") && <CheckField form={form} name="start" label="Start after creation" />}
-        {mayUseHa() && (
-          <CheckField
-            form={form}
-            name="ha"
-            label="Protect with HA"
-            hint={ha && isPinned && `${storage} is not shared, so HA cannot recover the guest on another node.`}
-          />
-        )}
+        {mayUseHa() && <CheckField form={form} name="ha" label="Protect with HA" hint={ha && isLocal && hint} />}
       </FieldRow>
-      {targets.length > 0 && (
-        <SelectField
-          form={form}
-          name="replica"
-          label={REPLICA_LABEL}
-          options={replicaOptions(targets)}
-          hint={REPLICA_HINT}
-        />
-      )}
-      {form.values.replica && hasStateDisk && <AsyncStateField form={form} required />}
-      {ha && !hasSharedDisks() && !form.values.replica && (
+      {ha && !isVm && !hasSharedDisks() && (
         <Notice tone="warn" actions={<AddStorageButton small />}>
           There is no shared storage for disks yet. This form keeps your input while one is added.
         </Notice>

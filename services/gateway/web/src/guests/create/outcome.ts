@@ -28,7 +28,7 @@ export async function once<V extends Common>(values: V, create: (values: V) => P
     },
     sessionStorage,
   );
-  // The replica and HA can follow the creation in calls of their own.
+  // The earlier attempt may have failed before the last step of its setup.
   const missing = values.ha && !findGuest(vmid)?.haState ? " It is not protected yet: add it to HA." : "";
   if (isRepeated) toast(`The earlier attempt has already created guest ${vmid}.${missing}`, "warn");
   return vmid;

@@ -29,10 +29,6 @@ export const COMMON = {
   onboot: false,
   start: true,
   ha: false,
-  /** The node for a synchronous replica of a VM under HA; empty for none. */
-  replica: "",
-  /** That replica may get UEFI variables and TPM state late. */
-  asyncState: false,
 };
 
 /** The values that both forms have. */

@@ -6,10 +6,8 @@ import { BackupService, CloneMode } from "../../../gen/quorate/guest/v1/backup_p
 import { GuestService, GuestType } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { client } from "../../api/client.js";
 import { type ErrorTexts, errorText, type Failure, reasonOf } from "../../api/errors.js";
-import { addJob } from "../../replication/api.js";
-import { syncJob } from "../../replication/async-state.js";
 import { can, refreshPermissions } from "../../state/permissions.js";
-import { findGuest, findStorage, guests } from "../../state/resources.js";
+import { findGuest, guests } from "../../state/resources.js";
 import { href } from "../../state/router.js";
 import { runTask } from "../../tasks/start.js";
 import { toast } from "../../ui/index.js";
@@ -26,7 +24,6 @@ import {
   type Vm,
   vmConfig,
 } from "./plan.js";
-import { addToHa, type Setup } from "./setup.js";
 
 /** Texts for the failures of a creation. */
 export const CREATE_ERRORS: ErrorTexts = {
@@ -87,6 +84,14 @@ export function arrival(vmid: number): Promise<void> {
   }).then(() => unsubscribe());
 }
 
+/** The fields of `GuestSetup`. */
+interface Setup {
+  entries: { key: string; value: string }[];
+  minDiskMib: Record<string, bigint>;
+  ha: boolean;
+  start: boolean;
+}
+
 /** A request that creates a guest, without its setup. */
 interface Creation {
   vmid: number;
@@ -98,28 +103,15 @@ interface Creation {
 async function create({ vmid, type, call }: Creation, values: Common, steps: Partial<Setup>): Promise<number> {
   const start = values.start && mayOnNew(values, "VM.PowerMgmt");
   const setup = { entries: [], minDiskMib: {}, ...steps, ha: values.ha && mayUseHa(), start };
-  // The setup would choose a replica for a local disk itself, so the form's choice, even of none, needs calls of its own.
-  // They precede the first start, from which on the VM is replicated.
-  const isLocal = type === "vm" && findStorage(values.node, values.storage)?.shared === false;
-  const addsHaLater = setup.ha && (isLocal || values.replica !== "");
-  const first = addsHaLater ? { ...setup, ha: false, start: false } : setup;
   let problem = "";
   try {
-    await runTask(`Create ${type === "vm" ? "VM" : "container"} ${vmid}`, (options) => call(first, options));
+    await runTask(`Create ${type === "vm" ? "VM" : "container"} ${vmid}`, (options) => call(setup, options));
   } catch (error) {
     if (reasonOf(error) !== "SETUP_FAILED") throw error;
     problem = errorText(error);
   }
   await Promise.all([arrival(vmid), refreshPermissions()]);
   const created = `${type === "vm" ? "VM" : "Container"} ${vmid} was created`;
-  try {
-    if (addsHaLater && !problem) {
-      if (values.replica) await addJob({ vmid }, syncJob(values.replica, values.asyncState));
-      await addToHa(type, vmid, start);
-    }
-  } catch (error) {
-    problem = `${created} and is stopped, but its setup failed. ${errorText(error)}`;
-  }
   toast(problem || `${created}.`, problem ? "bad" : "good", { label: "Open", href: href.guest(vmid) });
   return vmid;
 }
@@ -129,7 +121,7 @@ export async function createVm(values: Vm, inherited?: Config): Promise<number> 
   const { node, pool, source } = values;
   const vmid = Number(values.vmid);
   if (source !== "template") {
-    const entries = entriesOf(vmConfig(values, values.ha && values.replica ? "raw" : formatOn(values.storage)));
+    const entries = entriesOf(vmConfig(values, formatOn(values.storage)));
     const call: Creation["call"] = (setup, options) =>
       client(GuestService, node).create({ vmid, pool, entries, setup }, options);
     const minDiskMib = source === "cloud" ? { [diskOf(values)]: BigInt(Math.ceil(Number(values.size) * 1024)) } : {};

@@ -152,7 +152,6 @@ export function CreateVm(props: CreateProps) {
   const hosts = isClone
     ? original && template.data && cloneTargets(original.node, template.data.next, form.values.copy)
     : (offer ?? images?.find((one) => source !== "empty" && one.volume === image))?.nodes;
-  const hasStateDisk = form.values.bios === "ovmf" || form.values.tpm;
   const unset = isClone ? "As the template" : undefined;
 
   return (
@@ -203,7 +202,7 @@ export function CreateVm(props: CreateProps) {
           <Access form={form} unset={unset} />
         </>
       )}
-      <Launch form={form} storage={isClone ? "" : storage} isVm hasStateDisk={hasStateDisk} />
+      <Launch form={form} storage={isClone ? "" : storage} isVm />
       <Advanced>
         {!isClone && <HardwareFields form={form} />}
         <Extras form={form} hasNic={!isClone} />
