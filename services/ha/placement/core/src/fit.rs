@@ -142,7 +142,13 @@ impl<'a> Planner<'a> {
             } else if is_elsewhere && !copies_disks {
                 Obstacle::LocalDisk { key: disk.key.clone(), storage: disk.storage.clone() }
             } else if is_elsewhere && disk.has_snapshots && spot.is_active {
-                Obstacle::Snapshots(disk.storage.clone())
+                match spot.guest.replicas.as_ref().filter(|replicas| replicas.is_synchronous) {
+                    Some(_) => Obstacle::Replica(format!(
+                        "the VM's snapshots reach it only as a replica; first run 'ha-manager set vm:{} --replica {}'",
+                        spot.vmid, self.hosts[host].name
+                    )),
+                    None => Obstacle::Snapshots(disk.storage.clone()),
+                }
             } else if node.storages.as_ref().is_some_and(|storages| !storages.contains(&disk.storage)) {
                 Obstacle::Storage(disk.storage.clone())
             } else {

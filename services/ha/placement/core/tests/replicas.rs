@@ -1,6 +1,6 @@
 //! Guests with replicated local disks.
 
-use placement_core::{Cluster, NodeState, Planner, RebalancingOptions, Replica, Replicas};
+use placement_core::{Cluster, Mode, NodeState, Planner, RebalancingOptions, Replica, Replicas};
 
 use crate::build::{cluster, node, targets, vm};
 
@@ -39,6 +39,18 @@ fn a_move_that_ends_the_protection_says_so() {
     assert!(!planner.failover("n1").is_complete());
     let why = planner.drain("n1", &[], false).moves[0].explanation.to_string();
     assert!(why.contains("'n2'") && why.contains("unprotected"), "{why}");
+}
+
+#[test]
+fn a_vm_with_snapshots_is_told_to_move_its_replica_before_it_migrates_to_a_third_node() {
+    let mut cluster = replicated(1, &Replica::Usable(None));
+    let disk = "scsi0: local:100/vm-100-disk-0.qcow2\n";
+    let replicas = cluster.guests[&100].replicas.clone();
+    vm(&mut cluster, 100, "n1", 2, &format!("{disk}\n[old]\n{disk}")).replicas = replicas;
+    let planner = Planner::new(&cluster);
+    assert_eq!(planner.check(100, "n3", Mode::Run), []);
+    let why = planner.check(100, "n2", Mode::Run)[0].to_string();
+    assert!(why.ends_with("'ha-manager set vm:100 --replica n2'"), "{why}");
 }
 
 #[test]

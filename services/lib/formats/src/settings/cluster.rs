@@ -132,7 +132,11 @@ static USER_TAG_ACCESS: Schema = strict(&[
 ]);
 
 static BWLIMIT: Schema = lenient(&[
-    implemented("migration default", Decimal, "KiB/s for migrations"),
+    implemented(
+        "migration default",
+        Decimal,
+        "KiB/s for migrations; in datacenter.cfg, also for synchronous jobs without a rate",
+    ),
     ignored("clone move restore", Any, "only migrations are throttled"),
 ]);
 
@@ -202,7 +206,7 @@ static PLACEMENT: Schema = lenient(&[
     implemented(
         "replica-timeout",
         Form("seconds, at least 10", |text| crate::datacenter::parse_replica_timeout(text).is_some()),
-        "how long the node of a synchronous replica may be offline before another node gets the replica; the default is 1800",
+        "how long the node of a synchronous replica may be offline or in maintenance before another node gets the replica; the default is 1800",
     ),
     implemented(
         "require-failover-capacity",
