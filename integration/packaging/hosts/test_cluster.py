@@ -1,4 +1,4 @@
-"""The tutorial on three emulated hosts and an NFS server, with a KVM guest.
+"""The tutorial on three emulated hosts, with a KVM guest whose disk is on an NFS server instead of a replica.
 
 With QUORATE_QDEVICE=1, a QDevice on the caller replaces the third host.
 """
@@ -9,7 +9,7 @@ import time
 
 from emulated import Emulated
 from hosts import SUBNET
-from tutorial import NETWORK_BY_HAND, Reader, Tutorial
+from tutorial import NETWORK_BY_HAND, Reader, Tutorial, sections
 
 # Loading its AppArmor profiles is the slowest step of the boot.
 WITHOUT_LXC = "systemd.mask=lxc.service"
@@ -23,15 +23,25 @@ sed -i 's/config_version: 1$/config_version: 2/' /root/corosync.conf
 pvecm cfg put corosync.conf /root/corosync.conf
 grep 'token: 5000' /etc/corosync/corosync.conf"""
 UNIT_TIMERS = "[Service]\nWatchdogSec=60s\nTimeoutStartSec=5min\n"
+SEPARATION = sections()["Separate the networks"][0][1]
 SUBSTITUTIONS = {
     **NETWORK_BY_HAND,
     "pvecm create lab": CREATE,
-    # A listing does not wait for the first probe of a slow storage.
-    "pvesm status": "timeout 120 sh -c 'until pvesm status | grep \"^nas .* active\"; do sleep 2; done'",
+    "pvecm add 192.0.2.11": "pvecm add 10.1.1.11",
+    "local:0,": "nas:0,",
+    "local:cloudinit": "nas:cloudinit",
+    # Only its last line is left to do.
+    SEPARATION: SEPARATION.splitlines()[-1],
 }
+EXPORT = """apt-get install -y nfs-kernel-server
+mkdir -p /srv/vm
+echo '/srv/vm -rw,no_root_squash,no_subtree_check 192.0.2.11 192.0.2.12 192.0.2.13' >>/etc/exports
+systemctl restart nfs-server"""
 
 
 class Cluster(Tutorial):
+    disk = "/mnt/pve/nas/images/100/vm-100-disk-0.raw"
+
     def test_a_kvm_guest_migrates_and_is_recovered_from_nfs_after_a_power_failure(self):
         has_qdevice = os.environ.get("QUORATE_QDEVICE") == "1"
         numbers = (1, 2) if has_qdevice else (1, 2, 3)
@@ -42,15 +52,23 @@ class Cluster(Tutorial):
         print(f"the hosts have booted in {time.monotonic() - began:.0f} s")
         for node in self.nodes:
             node.write("/etc/systemd/system/quorate-.service.d/emulated.conf", UNIT_TIMERS)
-        self.reader = Reader([self.nas, *self.nodes], SUBSTITUTIONS)
+        self.reader = Reader(self.nodes, SUBSTITUTIONS)
         self.form_the_cluster()
         if has_qdevice:
             self.add_a_qdevice()
+        self.add_the_nfs_server()
         self.create_the_vm()
-        self.migrate_the_vm()
+        self.protect_the_vm()
+        self.migrate_the_vm(self.fail_over())
         self.back_up_the_vm()
-        self.fail_over()
+        self.separate_the_networks()
         self.check_the_journals()
+
+    def add_the_nfs_server(self):
+        self.nas.sh(EXPORT)
+        self.nodes[0].sh("pvesm add nfs nas --server 192.0.2.10 --export /srv/vm --content images")
+        # A listing does not wait for the first probe of a slow storage.
+        self.nodes[0].wait_for("pvesm status | grep '^nas .* active'")
 
     def add_a_qdevice(self):
         address = f"{SUBNET}.1"
@@ -66,7 +84,7 @@ class Cluster(Tutorial):
 
     def check_the_vm(self, node):
         files = node.sh("ls -l /proc/$(cat /run/quorate/guests/100/pid)/fd")
-        for name in ("kvm-vcpu", "/dev/vhost-net", "/mnt/pve/nas/images/100/vm-100-disk-0.raw"):
+        for name in ("kvm-vcpu", "/dev/vhost-net", self.disk):
             self.assertIn(name, files)
         self.assertEqual(node.sh("findmnt --noheadings --output FSTYPE /mnt/pve/nas"), "nfs4\n")
         return super().check_the_vm(node)

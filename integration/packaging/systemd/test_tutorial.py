@@ -1,47 +1,64 @@
 """The tutorial on three containers, under the packaged units with their hardening.
 
-Containers cannot serve or mount NFS without support in the caller's kernel. The host `nas` is therefore left out, and
-the storage is a directory that all three share. The VM is emulated.
-integration/packaging/hosts runs the page with NFS and KVM.
+The VM is emulated. integration/packaging/hosts runs the page with KVM, and with the VM's disk on NFS.
 """
 
 import re
 from pathlib import Path
 
+import counter
 from hosts import Container
 from tutorial import Reader, Tutorial
 
-SUBSTITUTIONS = {"nfs nas --server 192.0.2.10 --export /srv/vm": "dir nas --path /mnt/pve/nas --shared 1"}
 FILTERED = ("membershipd", "quorumd", "configd", "clusterd", "gatewayd", "filterd", "migrationd", "had")
 
 
 class Containers(Tutorial):
     def test_the_tutorial_leads_to_a_vm_that_survives_its_host(self):
-        shared = self.work / "shared"
-        shared.mkdir()
-        binds = (f"--bind={shared}:/mnt/pve/nas", f"--bind={shared}:/srv/vm")
-        self.nodes = [Container(number, self.work, *binds) for number in (1, 2, 3)]
-        self.nas = self.nodes[0]
+        self.nodes = [Container(number, self.work) for number in (1, 2, 3)]
         self.boot(*self.nodes)
-        self.reader = Reader(self.nodes, SUBSTITUTIONS)
+        self.reader = Reader(self.nodes, {})
         self.form_the_cluster()
         self.check_the_recommendations(self.nodes[0])
         self.check_the_sandboxes(self.nodes[0])
         self.create_the_vm()
         self.check_the_names_of_the_guest_units(self.nodes[0])
-        self.migrate_the_vm()
+        self.protect_the_vm()
+        self.migrate_the_vm(self.fail_over())
         self.back_up_the_vm()
+        self.separate_the_networks()
+        self.check_the_migration_network(self.nodes[1])
         self.check_a_replicated_vm(*self.nodes[:2])
-        self.fail_over()
+        self.check_a_boot_with_all_networks(self.nodes[2])
         self.edit_corosync_conf()
         self.separate_the_third_node()
         self.check_the_journals()
-        self.check_that_a_tighter_sandbox_is_noticed(self.nodes[1])
+        self.check_that_a_tighter_sandbox_is_noticed(self.nodes[0])
 
     def check_the_names_of_the_guest_units(self, node):
         """A glob for the daemons must not match the guest's scope or slice."""
         units = node.sh("systemctl list-units --plain --no-legend --type scope,slice 'quorate*' 'guest*'")
         self.assertEqual([line.split()[0] for line in units.splitlines()], ["guest-vm-100.scope", "guests.slice"])
+
+    def check_the_migration_network(self, target):
+        """This also leaves both copies on the first two nodes, so that the third can leave the cluster."""
+        target.sh(f"ha-manager set vm:100 --replica {target.name}")
+        target.wait_for(f"ha-manager status --verbose | grep -F 'replica vm:100 ({target.name}, current)'")
+        received = "cat /sys/class/net/eth2/statistics/rx_bytes"
+        before = int(target.sh(received))
+        target.wait_for(f"qm migrate 100 {target.name} --online")
+        self.wait_until_protected_on(target)
+        self.check_the_vm(target)
+        self.assertGreater(int(target.sh(received)) - before, counter.PAGES * 4096)
+
+    def check_a_boot_with_all_networks(self, node):
+        node.cut_power()
+        node.power_on()
+        node.wait_for_boot()
+        node.wait_for("pvecm status | grep -E 'Nodes: +3$'")
+        node.wait_for("nft list ruleset | grep -F 192.0.2.0/24")
+        self.wait_until_protected_on(self.nodes[1])
+        self.check_the_gateway(node)
 
     def check_a_replicated_vm(self, first, second):
         """The export outlives a restart of its unit."""
@@ -63,7 +80,7 @@ class Containers(Tutorial):
         write(first, 1)
         assert_holds(second, 1)
         self.assertEqual(second.sh("cat /run/quorate/replicas/300/export.pid"), export)
-        first.sh(f"qm migrate 300 {second.name} --online")
+        self.assertIn("10.1.2.12", first.sh(f"qm migrate 300 {second.name} --online"))
         write(second, 2)
         assert_holds(first, 2)
         second.sh("qm stop 300; qm destroy 300")
@@ -118,4 +135,4 @@ class Containers(Tutorial):
         families = "[Service]\nRestrictAddressFamilies=\nRestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n"
         node.write("/etc/systemd/system/quorate-migrationd.service.d/families.conf", families)
         node.sh("systemctl daemon-reload; systemctl restart quorate-migrationd")
-        node.wait_for("qm migrate 101 hp1 2>&1 | tee /dev/stderr | grep 'Address family not supported'")
+        node.wait_for("qm migrate 101 hp2 2>&1 | tee /dev/stderr | grep 'Address family not supported'")

@@ -1,7 +1,6 @@
 """Runs the commands of docs/guide/tutorial.md on any kind of host, and checks what the page promises."""
 
 import http.client
-import json
 import re
 import ssl
 import time
@@ -14,7 +13,7 @@ from hosts import Host, Lab
 from wait import until
 
 PAGE = Path(__file__).parents[3] / "docs/guide/tutorial.md"
-DISK = "/srv/vm/images/100/vm-100-disk-0.raw"
+PROTECTED = "ha-manager status --verbose | grep -F 'protection vm:100 (protected)'"
 
 
 def sections() -> dict[str, list[tuple[list[str], str]]]:
@@ -34,7 +33,7 @@ def sections() -> dict[str, list[tuple[list[str], str]]]:
     return result
 
 
-# For emulated hosts, which keep ifupdown and could miss a trial's deadline.
+# For emulated hosts, which keep ifupdown and could miss a trial's deadline. They get all three networks at once.
 NETWORK_BY_HAND = {
     sections()["Configure the network"][0][1]: """N=$(hostname -s | tr -dc 0-9)
 systemctl stop networking
@@ -95,9 +94,9 @@ class Tutorial(Lab):
     """The stages of the tutorial. The counting guest stands in for the cloud image."""
 
     nodes: Sequence[Host]
-    # A host that has the shared storage at /srv/vm, and keeps its power.
-    nas: Host
     reader: Reader
+    # The VM's disk on the node that runs it.
+    disk = "/var/lib/vz/images/100/vm-100-disk-0.raw"
 
     def form_the_cluster(self) -> None:
         self.reader.follow("Install the package")
@@ -105,6 +104,12 @@ class Tutorial(Lab):
         self.reader.follow("Form the cluster")
         for node in self.nodes:
             self.assertRegex(node.sh("pvecm status"), rf"(?s)Nodes: +{len(self.nodes)}\n.*Quorate: +Yes")
+
+    def separate_the_networks(self) -> None:
+        self.reader.follow("Separate the networks")
+        self.reader.follow("Enable the firewall")
+        self.assertEqual(self.reader.remaining, {})
+        for node in self.nodes:
             node.wait_for("grep network=10.1.2.0/24 /etc/pve/datacenter.cfg")
             node.wait_for("nft list ruleset | grep -F 192.0.2.0/24")
             self.check_the_gateway(node)
@@ -127,7 +132,7 @@ class Tutorial(Lab):
     def check_the_vm(self, node: Host) -> int:
         """The VM runs on this node only, in its own scope, on the bridge. Returns its count, all of it on disk."""
         count = counter.count(node, 100)
-        self.assertGreaterEqual(counter.recorded(self.nas, DISK), count)
+        self.assertGreaterEqual(counter.recorded(node, self.disk), count)
         cgroup = node.sh("grep ^0:: /proc/$(cat /run/quorate/guests/100/pid)/cgroup")
         self.assertEqual(cgroup, "0::/guests.slice/guest-vm-100.scope\n")
         self.assertIn("tap100i0", node.sh("ls /sys/class/net/vmbr0/brif"))
@@ -136,55 +141,62 @@ class Tutorial(Lab):
         return count
 
     def create_the_vm(self) -> None:
-        self.assertRegex(self.reader.follow("Add shared storage"), r"(?m)^nas .* active")
         self.nodes[0].write("/root/debian.qcow2", counter.image())
         self.reader.follow("Create a VM")
 
-    def migrate_the_vm(self) -> None:
-        source, target = self.nodes[:2]
+    def protect_the_vm(self) -> None:
+        """The VM does not reboot for it."""
+        owner = self.nodes[0]
+        pid = owner.sh("cat /run/quorate/guests/100/pid")
+        self.reader.follow("Protect it")
+        self.nodes[1].wait_for(PROTECTED)
+        self.assertEqual(owner.sh("cat /run/quorate/guests/100/pid"), pid)
+
+    def migrate_the_vm(self, source: Host) -> None:
+        target = self.nodes[0]
         # A guest that was restarted instead would report a lower count.
-        until("the VM to count", lambda: counter.count(source, 100) > 10, source.patience)
+        until("the VM to count", lambda: counter.count(source, 100) > 30, source.patience)
         before = self.check_the_vm(source)
-        output = self.reader.follow("Migrate the VM")
-        print(output)
-        self.assertIn("10.1.2.12", output)
+        print(self.reader.follow("Move the VM back"))
+        self.wait_until_protected_on(target)
         self.assertGreater(self.check_the_vm(target), before)
-        self.assertGreater(int(target.sh("cat /sys/class/net/eth2/statistics/rx_bytes")), counter.PAGES * 4096)
+
+    def wait_until_protected_on(self, node: Host) -> None:
+        node.wait_for(f"ha-manager status | grep -F 'vm:100 ({node.name}, started)'")
+        for other in self.nodes:
+            other.wait_for(PROTECTED)
 
     def back_up_the_vm(self) -> None:
-        other, owner = self.nodes[:2]
+        owner = self.nodes[0]
         before = counter.count(owner, 100)
         self.reader.follow("Back it up")
         self.assertGreaterEqual(counter.recorded(owner, "/var/lib/vz/images/101/vm-101-disk-0.raw"), before)
-        jobs = json.loads(other.sh("pvesh get /cluster/backup --output-format json"))
-        self.assertEqual([job["id"] for job in jobs], ["nightly"])
 
     def fail_over(self) -> Host:
         """Returns the VM's new node."""
-        first, victim = self.nodes[:2]
-        self.reader.follow("Protect it with HA")
-        first.wait_for("ha-manager status | grep -F 'vm:100 (hp2, started)'")
-        first.wait_for("grep '\"guarded\":.*100' /etc/pve/nodes/hp2/lrm_status")
+        victim, observer = self.nodes[:2]
+        # The new boot counts from 1, and must still be below this when it is checked.
+        until("the VM to count", lambda: counter.count(victim, 100) > 60, victim.patience)
         written = self.check_the_vm(victim)
         victim.cut_power()
         cut = time.monotonic()
-        self.reader.follow("Test a failover")
-        self.assertEqual(self.reader.remaining, {})
+        self.reader.follow("Cut the power")
 
         def running() -> list[Host]:
             return [node for node in self.nodes if re.search(r"100 .* running", node.attempt("qm list").stdout)]
 
-        (heir,) = until("the recovery", running, first.patience, seen=lambda: first.sh("ha-manager status"), pause=2)
+        def status() -> str:
+            return observer.sh("ha-manager status")
+
+        (heir,) = until("the recovery", running, observer.patience, seen=status, pause=2)
         print(f"the VM runs on {heir.name}, {time.monotonic() - cut:.0f} s after the power failure")
         # The new boot has not yet rewritten the last records of the old one.
-        self.assertGreaterEqual(counter.recorded(heir, DISK.replace("/srv/vm", "/mnt/pve/nas")), written)
+        self.assertGreaterEqual(counter.recorded(heir, self.disk), written)
         self.assertLess(self.check_the_vm(heir), written)
 
         victim.power_on()
         victim.wait_for_boot()
-        victim.wait_for(f"ha-manager status | grep -F 'vm:100 ({heir.name}, started)'")
-        victim.wait_for("pvesm status | grep '^nas .* active'")
-        self.check_the_gateway(victim)
+        self.wait_until_protected_on(heir)
         self.check_the_vm(heir)
         return heir
 
