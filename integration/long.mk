@@ -54,7 +54,7 @@ long-guests: deps-system build ## Gray failures, HA, maintenance and rolling upd
 	[ -x /usr/libexec/virtiofsd ] || { extra=$$(integration/nodes/guests/fetch-virtiofsd) && PATH="$$PATH:$$extra"; }; \
 	    $(LONG_TEST) -p guest-tests $(IGNORED) long_ --skip data_safety::model:: --skip scale:: --skip replication::faults::
 
-long-replication: deps-system build ## A replicated HA guest under 200 random kills, partitions and migrations
+long-replication: deps-system build ## Two protected VMs under 200 random faults, snapshots and disk changes; QUORATE_ROUNDS and QUORATE_SEED vary it
 	$(LONG_TEST) -p guest-tests $(IGNORED) --nocapture replication::faults::
 
 long-scale: deps-system release ## 32 whole nodes with HA and 5,000 guests: idle cost, five failures, a rolling update

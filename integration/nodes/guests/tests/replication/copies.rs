@@ -22,6 +22,16 @@ pub(super) async fn volume(node: &Node, vmid: &str, key: &str) -> String {
     setting(node, vmid, key).await.split(',').next().expect("a volume").to_owned()
 }
 
+/// The content of a raw or qcow2 volume, as its VM sees it. The VM may be running.
+pub(super) async fn raw_content(node: &Node, volume: &str) -> Vec<u8> {
+    let (format, copy) =
+        (volume.rsplit('.').next().expect("a format"), node.root().as_path().join("content.raw"));
+    let mut convert = tokio::process::Command::new("qemu-img");
+    convert.args(["convert", "-U", "-f", format, "-O", "raw"]).arg(path(node, volume)).arg(&copy);
+    assert!(convert.status().await.expect("qemu-img is there").success(), "{}: {volume}", node.name());
+    fs::read(copy).expect("qemu-img has written it")
+}
+
 /// The sorted names of a guest's files on a node.
 pub(super) fn files(node: &Node, vmid: &str) -> Vec<String> {
     let entries = fs::read_dir(path(node, vmid)).into_iter().flatten().flatten();

@@ -4,6 +4,7 @@ mod copies;
 mod faults;
 mod fixture;
 mod ha;
+mod kinds;
 mod last_copy;
 mod live;
 mod memory;

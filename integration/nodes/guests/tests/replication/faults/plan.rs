@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use guest_tests::moves::plan::{
-    Fault::{self, CutData, CutOff, KillDaemon, KillNode, KillQemu},
-    Side::{Source, Target},
+    Fault::{self, CutData, CutOff, KillDaemon, KillNode, KillQemu, Lose},
+    Side::{self, Source, Target},
 };
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
@@ -18,6 +18,8 @@ pub(super) enum Failure {
     Nothing,
     /// SIGKILL of the replica's export.
     Export,
+    /// A node loses power, and boots before the disk with the guest's volumes is mounted.
+    LateMount(Side),
     Other(Fault),
 }
 
@@ -28,8 +30,18 @@ pub(super) enum Destination {
     ThirdNode,
 }
 
+/// An operation on the running VM.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Chore {
+    Snapshot { has_memory: bool },
+    Resize,
+    AddOrRemoveDisk,
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct Round {
+    /// Done before the round begins.
+    pub(super) chore: Option<Chore>,
     /// It begins once HA could restart the guest on its replica, and otherwise possibly during a resync.
     pub(super) is_protected: bool,
     /// Requested first.
@@ -43,7 +55,14 @@ pub(super) struct Round {
 
 impl Round {
     fn of(failure: Failure) -> Self {
-        Self { is_protected: true, migration: None, delay: Duration::ZERO, failure, duration: None }
+        Self {
+            chore: None,
+            is_protected: true,
+            migration: None,
+            delay: Duration::ZERO,
+            failure,
+            duration: None,
+        }
     }
 }
 
@@ -60,8 +79,15 @@ pub(super) fn short() -> Vec<Round> {
     ]
 }
 
+/// Random rounds. In the middle one, the VM's node is lost for good.
+pub(super) fn long(seed: u64, count: usize) -> Vec<Round> {
+    let mut rounds: Vec<Round> = random(seed).take(count.saturating_sub(1)).collect();
+    rounds.insert(rounds.len() / 2, Round::of(Failure::Other(Lose)));
+    rounds
+}
+
 /// An endless sequence.
-pub(super) fn random(seed: u64) -> impl Iterator<Item = Round> {
+fn random(seed: u64) -> impl Iterator<Item = Round> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     std::iter::repeat_with(move || {
         let side = if rng.random() { Source } else { Target };
@@ -70,7 +96,14 @@ pub(super) fn random(seed: u64) -> impl Iterator<Item = Round> {
             3 => Some(Destination::ThirdNode),
             _ => None,
         };
-        let failure = match rng.random_range(0..12) {
+        let chore = match rng.random_range(0..8) {
+            0..=2 => Some(Chore::Snapshot { has_memory: rng.random() }),
+            3 => Some(Chore::Resize),
+            4 | 5 => Some(Chore::AddOrRemoveDisk),
+            _ => None,
+        };
+        let failure = match rng.random_range(0..14) {
+            12 | 13 if migration.is_none() => Failure::LateMount(side),
             0..=3 if migration.is_some() => Failure::Nothing,
             0 | 4 => Failure::Other(KillNode(side)),
             1 | 5 => Failure::Other(CutOff(side)),
@@ -85,6 +118,7 @@ pub(super) fn random(seed: u64) -> impl Iterator<Item = Round> {
         let duration = Duration::from_millis(rng.random_range(most / 2..most));
         let is_survivable = is_protected && migration.is_none();
         Round {
+            chore,
             is_protected,
             migration,
             delay: Duration::from_millis(rng.random_range(0..2500)),
