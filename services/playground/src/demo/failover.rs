@@ -1,9 +1,7 @@
-//! Step 8: the VM's node loses power, and HA restarts the VM on another node.
+//! Step 8: the VM's node loses power, and HA restarts the VM from the replica of its local disk.
 
 use std::{
-    fs,
     future::ready,
-    os::unix::fs::symlink,
     time::{Duration, Instant},
 };
 
@@ -13,7 +11,7 @@ use super::{
     steps::Step,
 };
 use crate::{
-    Error, Node, Playground,
+    Node, Playground,
     counter::printed,
     process::{Process, wait_until},
     shell::run_program,
@@ -23,13 +21,14 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// Pause between two runs of `ha-manager status`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The shared storage's directory, below each node's root.
-const SHARED: &str = "shared";
 
 /// Kills `victim`, which runs the VM, and starts it again after the recovery.
 pub(super) async fn run(playground: &Playground, victim: &Node) -> Result<(), DemoError> {
-    let step = Step::begin(8, "the VM's node loses power: HA restarts the VM on another node");
-    protect(&step, playground, victim).await?;
+    let step = Step::begin(
+        8,
+        "the VM's node loses power: HA restarts the VM from its replica, without shared storage",
+    );
+    protect(&step, victim).await?;
 
     let nodes = playground.nodes();
     let before: Vec<String> = nodes.iter().map(|node| printed(node, VMID)).collect();
@@ -52,47 +51,41 @@ pub(super) async fn run(playground: &Playground, victim: &Node) -> Result<(), De
     println!("\nstarting {}", victim.name());
     victim.start().await?;
     step.quorate_with(victim, &[1, 2, 3]).await?;
-    started_on(&step, target).await?;
+    protected_on(&step, target).await?;
     let hosts: Vec<&str> = nodes.iter().filter(|node| runs_vm(node)).map(Node::name).collect();
     step.holds(hosts == [target.name()], || format!("VM {VMID} runs on {hosts:?}"))?;
-    println!("\n{} has rejoined, and VM {VMID} runs only on {}", victim.name(), target.name());
+    let returned = victim.name();
+    println!(
+        "\n{returned} has rejoined and now has the replica, and VM {VMID} runs only on {}",
+        target.name()
+    );
     Ok(())
 }
 
-/// Moves the running VM's disk to shared storage, and adds the VM to HA.
-async fn protect(step: &Step, playground: &Playground, node: &Node) -> Result<(), DemoError> {
-    println!("\none directory that all nodes see as /{SHARED} stands in for an NFS export");
-    // Below a node's root, so that `playground down` deletes it.
-    let directory = node.root().as_path().join(SHARED);
-    fs::create_dir(&directory).map_err(Error::file("create", &directory))?;
-    for other in playground.nodes().iter().filter(|other| other.name() != node.name()) {
-        let link = other.root().as_path().join(SHARED);
-        symlink(&directory, &link).map_err(Error::file("create", &link))?;
-    }
-    let path = format!("/{SHARED}");
-    let add = ["add", "dir", SHARED, "--path", &path, "--shared", "1", "--content", "images"];
-    step.command(node, "pvesm", &add).await?;
-    step.command(node, "qm", &["disk", "move", VMID, "virtio0", SHARED, "--delete", "1"]).await?;
-    let resource = format!("vm:{VMID}");
-    step.command(node, "ha-manager", &["add", &resource]).await?;
-    // HA recovers only the guests that a node's lease covers.
-    let lease = node.root().run_dir().join("ha-lease");
-    let is_covered = || ready(fs::read_to_string(&lease).is_ok_and(|lease| lease.contains(&resource)));
-    wait_until("the lease to cover the VM", TIMEOUT, is_covered).await.map_err(|error| step.broken(error))?;
-    started_on(step, node).await
+/// Adds the running VM to HA, which gives its disk a replica.
+async fn protect(step: &Step, node: &Node) -> Result<(), DemoError> {
+    println!("\nthe VM's disk is on the storage 'local' of {}, which no other node sees", node.name());
+    step.command(node, "ha-manager", &["add", &format!("vm:{VMID}")]).await?;
+    protected_on(step, node).await
 }
 
-/// Waits until HA reports the VM as started on `node` and all nodes as alive, and shows that status.
-async fn started_on(step: &Step, node: &Node) -> Result<(), DemoError> {
+/// Waits until HA reports the VM as started on `node` and as protected, and all nodes as alive. Shows that status and the job's.
+async fn protected_on(step: &Step, node: &Node) -> Result<(), DemoError> {
+    let verdict = format!("protection vm:{VMID} (protected)");
     let expected = format!("service vm:{VMID} ({}, started)", node.name());
     let is_reported = async || {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let status = run_program(node, "ha-manager", &["status"], "").await.out;
+        let status = run_program(node, "ha-manager", &["status", "--verbose"], "").await.out;
         let mut nodes = status.lines().filter(|line| line.starts_with("lrm "));
-        status.contains(&expected) && nodes.all(|line| line.contains("(active") || line.contains("(idle"))
+        status.contains(&expected)
+            && status.contains(&verdict)
+            && nodes.all(|line| line.contains("(active") || line.contains("(idle"))
     };
-    let waited = wait_until(&format!("'{expected}' with all nodes alive"), TIMEOUT, is_reported).await;
+    let waited =
+        wait_until(&format!("'{expected}' and '{verdict}', with all nodes alive"), TIMEOUT, is_reported)
+            .await;
     step.command(node, "ha-manager", &["status"]).await?;
+    step.command(node, "pvesr", &["status"]).await?;
     waited.map_err(|error| step.broken(error))
 }
 

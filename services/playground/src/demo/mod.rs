@@ -8,7 +8,8 @@
 //! 5. hp2 dies, too; hp1 refuses to write, says why, and goes on reading.
 //! 6. Both come back; all replicas are equal, and nothing that was ever acknowledged is missing.
 //! 7. A guest that runs on hp1 moves to hp2 over the second network, and goes on counting.
-//! 8. The guest is added to HA, and hp2 dies. The guest boots on another node, and stays there when hp2 returns.
+//! 8. The guest is added to HA, which replicates its local disk, and hp2 dies. The guest boots from the replica, and is protected
+//!    again when hp2 returns.
 //!
 //! Steps 7 and 8 need QEMU. No step needs root.
 //!
