@@ -5,6 +5,8 @@ TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 BIN := $(TARGET_DIR)/debug
 RELEASE := $(TARGET_DIR)/release
 PREFIX ?= /usr/local
+# The directory that `make repository` adds to.
+REPOSITORY ?= $(TARGET_DIR)/repository
 # The simulator's seeds in `make test`.
 SEEDS ?= 1..50
 # Its runs with a sick minority, and with outages under HA: each kind once.
@@ -33,7 +35,7 @@ export CARGO
 export MALLOC_CONF ?= thp:always,metadata_thp:always
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
-.PHONY: help demo install package check test test-parts test-timed test-idle test-system system-parts system-timed system-package system-idle test-extended programs build \
+.PHONY: help demo install package repository check test test-parts test-timed test-idle test-system system-parts system-timed system-package system-idle test-extended programs build \
     prepare-system prepare-build fetch dev-package build-tests release deps deps-lint deps-system format linters lint clippy lint-other quick-unit docs doc-tests licences unit cores \
     tools simulate cluster nodes-quick nodes-alone nodes-extended nodes-rest interop python ecosystem browser monitoring kernel \
     test-package test-tutorial test-install test-scripts test-docker test-demo bench bench-short web clean
@@ -51,6 +53,12 @@ install: release ## Install the release build below PREFIX (default /usr/local),
 package: release ## Build the Debian package into the target directory
 	@scripts/install-deps package
 	scripts/package
+
+repository: ## Build the package and add it to a signed apt repository: make repository KEY=FINGERPRINT
+	@[ -n "$(KEY)" ] || { echo "name the secret key of gpg that signs it: make repository KEY=FINGERPRINT" >&2; exit 2; }
+	@scripts/install-deps repository
+	$(MAKE) release
+	package="$$(scripts/package)" && scripts/repository "$(KEY)" "$(REPOSITORY)" "$$package"
 
 check: ## The quick check: format, lints, unit tests, a few seeds
 	$(MAKE) -j1 format lint quick-unit simulate SEEDS=1..10 GRAY_SEEDS=1..4 SERVICE_SEEDS=1..3 SWEEP=
