@@ -200,12 +200,8 @@ pub(super) enum Due {
 }
 
 impl Files {
-    /// Called when a file's timer expires. Writes may stay buffered for `hold`. A file that was only truncated is not flushed
-    /// while it has a writer: other nodes keep the old content until it is written or closed.
+    /// Called when a file's timer expires. Writes may stay buffered for `hold`.
     pub(super) fn due(&mut self, ino: u64, hold: Duration) -> Due {
-        let is_written =
-            |handle: &Handle| matches!(handle, Handle::File { ino: of, writes: true, .. } if *of == ino);
-        let has_writer = self.handles.values().any(is_written);
         let Some(file) = self.files.get_mut(&ino) else { return Due::Never };
         let Some(since) = file.since else {
             file.timer = false;
@@ -216,8 +212,17 @@ impl Files {
             return Due::In(left);
         }
         (file.timer, file.since) = (false, None);
-        let is_known = matches!(file.location, Location::Tree(_));
-        if is_known && has_writer && file.pending.only_truncates() { Due::Never } else { Due::Now }
+        if self.awaits_content(ino) { Due::Never } else { Due::Now }
+    }
+
+    /// Whether a file of the tree was only truncated, and still has a writer. Other nodes keep the old content until it is
+    /// written or closed.
+    pub(super) fn awaits_content(&self, ino: u64) -> bool {
+        let is_emptied =
+            |file: &File| matches!(file.location, Location::Tree(_)) && file.pending.only_truncates();
+        let is_writer =
+            |handle: &Handle| matches!(handle, Handle::File { ino: of, writes: true, .. } if *of == ino);
+        self.files.get(&ino).is_some_and(is_emptied) && self.handles.values().any(is_writer)
     }
 
     /// The opener that truncated a file of the tree, if the file has not been changed since.

@@ -399,11 +399,7 @@ impl Filesystem for Pve {
                 if is_renamed_soon {
                     tokio::time::sleep(RENAME_GRACE).await;
                 }
-                // A release may arrive after the next writer's open. That writer then flushes its own truncation.
-                let has_new_writer = shared.table().files.about_to_write(ino).is_some();
-                if !has_new_writer {
-                    shared.flush(ino).await;
-                }
+                shared.write_back(ino).await;
             });
         }
     }

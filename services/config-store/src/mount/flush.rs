@@ -85,7 +85,7 @@ impl Shared {
                     Due::Never => return,
                 }
             }
-            shared.flush(ino).await;
+            shared.write_back(ino).await;
         });
     }
 
@@ -96,15 +96,25 @@ impl Shared {
 
     /// Like [`Self::flush`]. With `keep`, a new file that cannot be sent now is kept for a retry even if it is open.
     pub(super) async fn flush_or_keep(self: &Arc<Self>, ino: u64, keep: bool) {
+        self.flush_as(ino, Urgency::Requested, keep).await;
+    }
+
+    /// Flushes a file although no program waits for that. By the time that this runs, the next writer may have truncated the
+    /// file. That writer sends the truncation together with its content.
+    pub(super) async fn write_back(self: &Arc<Self>, ino: u64) {
+        self.flush_as(ino, Urgency::Background, false).await;
+    }
+
+    async fn flush_as(self: &Arc<Self>, ino: u64, urgency: Urgency, keep: bool) {
         let Some(flush_lock) = self.table().files.get(ino).map(|file| Arc::clone(&file.flush_lock)) else {
             return;
         };
         let _guard = flush_lock.lock().await;
         if self.needs_retry(ino) {
-            self.flush_batch(ino, true).await;
+            self.flush_batch(ino, urgency, true).await;
         }
         if !self.needs_retry(ino) {
-            self.flush_batch(ino, keep).await;
+            self.flush_batch(ino, urgency, keep).await;
         }
         self.table().files.remove_if_unused(ino);
     }
@@ -113,9 +123,12 @@ impl Shared {
         self.table().files.get(ino).is_some_and(|file| file.retry_id.is_some())
     }
 
-    async fn flush_batch(self: &Arc<Self>, ino: u64, keep: bool) {
+    async fn flush_batch(self: &Arc<Self>, ino: u64, urgency: Urgency, keep: bool) {
         let batch = {
             let mut table = self.table();
+            if urgency == Urgency::Background && table.files.awaits_content(ino) {
+                return;
+            }
             let tree = self.view.tree();
             take(&mut table, &tree, ino)
         };
@@ -342,6 +355,13 @@ impl Shared {
         }
         self.jobs.push(jobs);
     }
+}
+
+/// Whether a program waits for a flush.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Urgency {
+    Requested,
+    Background,
 }
 
 /// Options for recording the result of a flush.

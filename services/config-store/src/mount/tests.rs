@@ -6,7 +6,7 @@ use std::{
     fs,
     io::{Seek as _, Write as _},
     mem::MaybeUninit,
-    os::fd::AsRawFd as _,
+    os::{fd::AsRawFd as _, unix::fs::MetadataExt as _},
     path::Path,
 };
 
@@ -233,6 +233,27 @@ async fn a_lost_file_and_the_entry_that_gets_its_inode_stay_apart() {
     for (name, file) in held {
         assert_eq!(io::read_to_string(file).expect("still open"), name);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_write_back_does_not_send_the_truncation_of_the_next_writer() {
+    let Some((mut world, at)) = World::mounted().await else { return };
+    world.perform(&[put("f", "old")]);
+    world.view.set_writable(true);
+    let file = fs::File::create(at.join("f")).expect("writable");
+    let ino = file.metadata().expect("open").ino();
+
+    let shared = Arc::clone(&world.running.shared);
+    let sent = tokio::select! {
+        () = shared.write_back(ino) => None,
+        command = world.commands.recv() => command,
+    };
+    let (is_sent, is_kept) = (sent.is_some(), shared.table().files.awaits_content(ino));
+    // The close sends the truncation, and must not wait for a reply.
+    drop(sent);
+    world.commands.close();
+    drop(file);
+    assert!(!is_sent && is_kept, "the other nodes would see an empty file");
 }
 
 #[tokio::test(flavor = "multi_thread")]
