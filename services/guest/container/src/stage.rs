@@ -221,6 +221,19 @@ impl Stage {
         Ok(!unused.is_empty())
     }
 
+    /// Mounts the unused volumes below `/dev` of the tree, and returns whether there are any. A tmpfs then covers that directory,
+    /// so that the mount points are not created in the root volume.
+    pub fn cover_dev_with_unused(&self) -> Result<bool, String> {
+        if !self.mounts.iter().any(Mount::is_unused) {
+            return Ok(false);
+        }
+        let dev = Directory::open(&self.root(), &self.ids)?.mount_point("dev")?;
+        let options = format!("mode=0755,size=1m,uid={},gid={}", self.ids.root_uid, self.ids.root_gid);
+        mount(Some("tmpfs"), &descriptor_path(&dev), Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
+            .map_err(|errno| format!("cannot mount a tmpfs at /dev: {}", errno.desc()))?;
+        self.add_unused(&self.root())
+    }
+
     /// Makes all writes durable, and fails if one was lost, as on a full storage. The unmount would not report that.
     pub fn sync(&self) -> Result<(), Error> {
         for mount in &self.mounts {
@@ -314,7 +327,7 @@ impl Stage {
         };
         let options = [&["defaults"][..], &options].concat().join(",");
         let program =
-            Program::new("mount", "mount").args(["--internal-only", "-t", file_system, "-o", &options]);
+            ending_with_thread("mount").args(["--internal-only", "-t", file_system, "-o", &options]);
         let program = program.arg(source).arg(&alone).deadline(NO_DEADLINE);
         let mounted = match guard {
             Some(guard) => guard.mount(program)?,
@@ -330,6 +343,12 @@ impl Stage {
             ))
         })
     }
+}
+
+/// A program that is killed when the stage's thread ends, as in a crash of guestd. It would otherwise keep the namespace and its
+/// volumes mounted, with nothing to release them at the end of the lease, and the watchdog would reset the host.
+fn ending_with_thread(program: &str) -> Program {
+    Program::new("setpriv", "util-linux").args(["--pdeathsig", "KILL", program])
 }
 
 /// Opens the source of a bind mount. A container that shares a parent directory could have replaced it with a link.

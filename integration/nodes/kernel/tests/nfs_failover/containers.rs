@@ -246,6 +246,32 @@ fn long_a_start_without_a_lock_relies_on_the_watchdog_and_ends_with_its_lease_wi
 
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
+fn long_a_mount_without_a_lock_ends_with_guestd_without_a_reset() {
+    playground("up --nodes 2").expect("the nodes start");
+    add_watchdog(Duration::from_secs(10));
+    let (_server, _clients) = share();
+    create_container();
+    leave_mounted_without_a_lock();
+    wait_until("the watchdog is armed", || try_sh("grep -x active /sys/class/watchdog/watchdog0/state"));
+    let watched = |left| publish(&LocalLease { watched: lease(left).guarded, ..lease(left) });
+    watched(LEASE);
+    let start = std::thread::spawn(request_start);
+    wait_until("the mount has begun", || try_sh("grep -qsx mount /proc/[0-9]*/comm").and(is_attached(1)));
+
+    // The stopped supervisor starts no other guestd.
+    sh(&format!(
+        "cd {NODES}/hp1/run/quorate; kill -STOP $(cat quorate-node.pid); kill -KILL $(cat guestd.pid)"
+    ));
+    watched(Duration::ZERO);
+    // The call has lost its server.
+    drop(start.join());
+    wait_until("the volume is released", || is_attached(1).err().ok_or("it is attached"));
+    holds_for(15, "the host is not reset, and nothing is mounted", || is_attached(1).is_err());
+    sh(&format!("kill -CONT $(cat {NODES}/hp1/run/quorate/quorate-node.pid)"));
+}
+
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
 fn long_a_container_reports_its_own_share_and_keeps_its_volume_until_its_shares_are_flushed() {
     playground("up --nodes 2").expect("the nodes start");
     let (_server, clients) = share();
