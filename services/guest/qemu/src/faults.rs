@@ -22,6 +22,9 @@ pub(crate) enum Fault {
     /// share it (commits b8bfb1478d61 and 1d47eb6898). A write of zeroes beside that write is enough, because QEMU widens it
     /// to a discard of the whole cluster. See [`crate::withheld`].
     DiscardCorruptsQcow2,
+    /// QEMU aborts if a SCSI UNMAP of several ranges is under way when a migration ends. No release has a fix yet. See
+    /// [`crate::unmap`].
+    UnmapOfInactiveDiskAborts,
 }
 
 impl Fault {
@@ -33,6 +36,7 @@ impl Fault {
             Self::DrainDuringTrimDeadlocks => ([7, 0, 0], &[[10, 0, 10], [11, 0, 1]]),
             Self::ExportWithIothreadAborts => ([0, 0, 0], &[[9, 0, 0]]),
             Self::DiscardCorruptsQcow2 => ([0, 0, 0], &[[10, 0, 11], [10, 2, 4], [11, 0, 2]]),
+            Self::UnmapOfInactiveDiskAborts => ([0, 0, 0], &[]),
         }
     }
 
@@ -75,6 +79,7 @@ mod tests {
         for (version, expected) in table {
             let found: Vec<Fault> = all.into_iter().filter(|fault| fault.affects(version)).collect();
             assert_eq!(found, expected, "{version}");
+            assert!(UnmapOfInactiveDiskAborts.affects(version), "{version}");
         }
     }
 }
