@@ -1,10 +1,12 @@
-//! The outbound HTTP client: [`Client`] for the API calls of notifications, ACME and OpenID Connect, and [`Fetch`] for downloads.
+//! The outbound HTTP client: [`Client`] for the API calls of notifications, ACME and OpenID Connect, [`Fetch`] for downloads,
+//! and [`Session`] for backup servers.
 //!
 //! It trusts the host's CA certificates, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`. The proxy comes from datacenter.cfg
 //! alone, never from the environment. The clients of SMTP, LDAP and OTLP verify their servers with the same [`Trust`].
 
 mod download;
 mod error;
+mod session;
 #[cfg(test)]
 mod tests;
 mod trust;
@@ -19,6 +21,7 @@ use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 pub use crate::{
     download::{Download, Fetch},
     error::Error,
+    session::Session,
     trust::Trust,
 };
 
@@ -73,10 +76,7 @@ impl Client {
         if !is_valid_url(&head.uri) {
             return Err(Error::Url);
         }
-        let host = head.uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        let is_loopback =
-            host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-        let client = Self { proxy: self.proxy.clone().filter(|_| !is_loopback), ..self.clone() };
+        let client = self.for_server(&head.uri);
         // Some servers require the length even of an empty body.
         if [Method::POST, Method::PUT].contains(&head.method) {
             head.headers.entry(header::CONTENT_LENGTH).or_insert(body.len().into());
@@ -91,6 +91,14 @@ impl Client {
             Ok(response)
         })
         .await
+    }
+
+    /// This client, without its proxy if the server is on loopback.
+    fn for_server(&self, url: &Uri) -> Self {
+        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let is_loopback =
+            host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+        Self { proxy: self.proxy.clone().filter(|_| !is_loopback), ..self.clone() }
     }
 
     /// A client of the library, which gives up on a server that is silent for `patience`.
