@@ -198,7 +198,8 @@ enum What {
         #[arg(long, default_value_t = 2048)]
         data: u64,
     },
-    /// A synchronously replicated disk beside an unreplicated one and a QEMU graph built by hand; its first copy beside a migration.
+    /// A synchronously replicated disk beside an unreplicated one and a QEMU graph built by hand; its first copy beside a migration;
+    /// the comparison after a crash beside reading both disks.
     Replication {
         /// How often each is measured.
         #[arg(long, default_value_t = 5)]
@@ -206,6 +207,9 @@ enum What {
         /// Data of the first copy, in MiB. It has as many holes.
         #[arg(long, default_value_t = 512)]
         data: u64,
+        /// An empty directory on another file system, for the disks of the second node.
+        #[arg(long)]
+        second_disk: Option<PathBuf>,
     },
     /// Group messages and idle daemons beside corosync (Debian's), as root: a ring of three nodes of each, in network
     /// namespaces of their own, in turns. Medians and their ratios, as a table. It needs no playground.
@@ -271,7 +275,9 @@ async fn main() -> anyhow::Result<()> {
             migration::run(&playground()?, migration::Load { rounds, memory }).await
         }
         What::Disks { rounds, data } => disks::run(&playground()?, rounds, data).await,
-        What::Replication { rounds, data } => replication::run(&playground()?, rounds, data).await,
+        What::Replication { rounds, data, second_disk } => {
+            replication::run(&playground()?, rounds, data, second_disk.as_deref()).await
+        }
         What::Recovery { files, size, rounds } => {
             recovery::run(&playground()?, recovery::Load { files, size, rounds }).await
         }
