@@ -1,8 +1,9 @@
 //! `pvecm rolling-update`: updates the nodes one at a time. clusterd runs the update; this command prints its log.
 
+mod package;
 mod report;
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
 use quorate_daemon::status;
@@ -26,6 +27,7 @@ use crate::{
     output::{Output, note},
     time::parse_duration,
 };
+use package::Package;
 use report::{Event, Plan, Update, plan_text, status_text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,9 +38,10 @@ const STILL_RUNNING: &str =
 
 /// Update the nodes one at a time, while the guests keep running.
 ///
-/// For each node in turn, the cluster checks health, quorum and capacity, moves the node's guests away, runs the
-/// update_command in its /etc/quorate/node.toml, reboots it if needed, waits until it is healthy and in sync, and brings
-/// its guests back. The update stops at the first failure. It continues if this command is interrupted or its node reboots.
+/// For each node in turn, the cluster checks health, quorum and capacity, moves the node's guests away, installs its
+/// updates, reboots it if needed, waits until it is healthy and in sync, and brings its guests back. A node installs with apt,
+/// unless its /etc/quorate/node.toml has an update_command. The update stops at the first failure. It continues if this
+/// command is interrupted or its node reboots.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -51,7 +54,8 @@ pub(crate) enum Action {
     #[command(after_long_help = "\
 Examples:
   pvecm rolling-update start --dry-run    exits with 2 if there are obstacles
-  pvecm rolling-update start --nodes hp2,hp1 --reboot always")]
+  pvecm rolling-update start --nodes hp2,hp1 --reboot always
+  pvecm rolling-update start --package ./quorate_amd64.deb")]
     Start(Start),
     /// Show the current or last update
     #[command(after_long_help = "\
@@ -92,6 +96,9 @@ pub(crate) struct Start {
     /// Nodes to update, in this order [default: all by name, this node last]
     #[arg(long, value_name = "NODES", value_delimiter = ',')]
     nodes: Vec<String>,
+    /// Copy this Debian package to the nodes and install it, instead of the updates from apt's repositories
+    #[arg(long, value_name = "FILE")]
+    package: Option<PathBuf>,
     /// When to reboot a node [default: update_reboot in its node.toml]
     #[arg(long, value_name = "WHEN")]
     reboot: Option<Reboot>,
@@ -126,7 +133,7 @@ impl Action {
 }
 
 impl Start {
-    fn options(&self) -> RollingUpdateOptions {
+    fn options(&self, package: Option<Package>) -> RollingUpdateOptions {
         let reboot = match self.reboot {
             None => RebootPolicy::Unspecified,
             Some(Reboot::IfNeeded) => RebootPolicy::IfNeeded,
@@ -141,6 +148,7 @@ impl Start {
                 .node_timeout
                 .map(|it| prost_types::Duration { seconds: seconds(it), nanos: 0 }),
             shutdown_unplaced: self.shutdown_unplaced,
+            package: package.map(|package| package.message),
         }
     }
 }
@@ -151,14 +159,19 @@ pub(super) async fn run(action: Action, client: &Client, out: &mut Output<'_>) -
     // The update, and the log line after which to follow it.
     let (update, after) = match action {
         Action::Start(start) if start.dry_run => {
-            let request = client.storage_request(PlanRollingUpdateRequest { options: Some(start.options()) });
+            let options = Some(start.options(start.package.as_deref().map(Package::open).transpose()?));
+            let request = client.storage_request(PlanRollingUpdateRequest { options });
             let plan = Plan::from(service.plan_rolling_update(request).await?.into_inner());
             out.answer(&plan, || plan_text(&plan))?;
             return Exit::Unfit.unless(plan.ready);
         }
         Action::Start(start) => {
+            let package = start.package.as_deref().map(Package::open).transpose()?;
+            if let Some(package) = &package {
+                package.upload(client).await?;
+            }
             let request =
-                client.storage_request(StartRollingUpdateRequest { options: Some(start.options()) });
+                client.storage_request(StartRollingUpdateRequest { options: Some(start.options(package)) });
             let response = service.start_rolling_update(request).await?.into_inner();
             (response.update, (!start.wait.detach).then_some(0))
         }

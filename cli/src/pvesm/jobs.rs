@@ -1,4 +1,4 @@
-//! `pvesm jobs`: the scheduled backups.
+//! `pvesm jobs`: the scheduled backups and snapshots.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +18,7 @@ use crate::{
 #[derive(Debug, Serialize)]
 struct Report {
     jobs: Vec<Job>,
+    snapshot_jobs: Vec<Job>,
     not_backed_up: Vec<u32>,
 }
 
@@ -111,10 +112,12 @@ pub(super) async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Er
     let response = service.list_backup_jobs(client.request(ListBackupJobsRequest {})).await?.into_inner();
     let report = Report {
         jobs: response.jobs.into_iter().map(Job::from).collect(),
+        snapshot_jobs: response.snapshot_jobs.into_iter().map(Job::from).collect(),
         not_backed_up: response.not_backed_up,
     };
     out.answer(&report, || {
-        let mut parts: Vec<String> = report.jobs.iter().map(describe).collect();
+        let mut parts: Vec<String> = report.jobs.iter().map(|job| describe("Job", job)).collect();
+        parts.extend(report.snapshot_jobs.iter().map(|job| describe("Snapshot job", job)));
         if !report.not_backed_up.is_empty() {
             parts.push(format!("Guests without a backup job: {}\n", vmid_list(&report.not_backed_up)));
         }
@@ -122,7 +125,7 @@ pub(super) async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Er
     })
 }
 
-fn describe(job: &Job) -> String {
+fn describe(noun: &str, job: &Job) -> String {
     let setting = |key: &str| printable(job.settings.get(key).map_or("", String::as_str));
     let state = match (job.enabled, job.problem.as_str()) {
         (false, _) => "disabled".to_owned(),
@@ -131,7 +134,7 @@ fn describe(job: &Job) -> String {
     };
     let comment =
         if setting("comment").is_empty() { String::new() } else { format!(" ({})", setting("comment")) };
-    let mut text = format!("Job {}{comment}: {state}\n", printable(&job.id));
+    let mut text = format!("{noun} {}{comment}: {state}\n", printable(&job.id));
     if job.enabled && !job.guests.is_empty() {
         let mut rows = Vec::new();
         for guest in &job.guests {

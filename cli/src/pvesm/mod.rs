@@ -66,7 +66,7 @@ enum Command {
     Path(content::PathArgs),
     Upload(transfer::UploadArgs),
     Download(transfer::DownloadArgs),
-    /// List the backup jobs of /etc/pve/jobs.cfg, with the last result for each guest.
+    /// List the backup and snapshot jobs of /etc/pve/jobs.cfg, with the last result for each guest.
     Jobs,
     PruneBackups(archives::PruneArgs),
     Extractconfig(archives::ExtractConfigArgs),

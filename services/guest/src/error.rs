@@ -79,20 +79,22 @@ pub(crate) enum Error {
         node: String,
     },
     /// `jobs.cfg` cannot be parsed.
-    #[error("jobs.cfg: {0}; no backup job runs until this is corrected")]
+    #[error("jobs.cfg: {0}; no job runs until this is corrected")]
     JobConfig(quorate_formats::syntax::section::SectionError),
     /// `jobs.cfg` changed since it was read.
     #[error("jobs.cfg was changed by someone else; read it again, then retry")]
     JobsChanged,
     /// The ID of a new job is in use.
-    #[error("backup job '{0}' already exists; change it, or choose another ID")]
+    #[error("job '{0}' already exists; change it, or choose another ID")]
     JobExists(String),
     /// There is no such job.
-    #[error("backup job '{0}' does not exist; 'pvesm jobs' lists the jobs")]
-    JobUnknown(String),
+    #[error("{0} job '{1}' does not exist; 'pvesm jobs' lists the jobs")]
+    JobUnknown(quorate_formats::jobs::Kind, String),
     /// A job could not run as it is requested.
-    #[error("backup job '{id}' is invalid: {reason}")]
+    #[error("{kind} job '{id}' is invalid: {reason}")]
     JobInvalid {
+        /// Its kind.
+        kind: quorate_formats::jobs::Kind,
         /// Its ID.
         id: String,
         /// The cause.
@@ -311,7 +313,7 @@ impl Error {
             Self::JobConfig(_) => (FailedPrecondition, Reason::JobConfigMalformed, vec![]),
             Self::JobsChanged => (Aborted, Reason::DigestMismatch, vec![]),
             Self::JobExists(id) => (AlreadyExists, Reason::JobExists, vec![("job", id.clone())]),
-            Self::JobUnknown(id) => (NotFound, Reason::JobUnknown, vec![("job", id.clone())]),
+            Self::JobUnknown(_, id) => (NotFound, Reason::JobUnknown, vec![("job", id.clone())]),
             Self::JobInvalid { id, .. } => (InvalidArgument, Reason::JobInvalid, vec![("job", id.clone())]),
             Self::HookFailed { phase, .. } => {
                 (Aborted, Reason::HookFailed, vec![("phase", (*phase).to_owned())])

@@ -18,11 +18,18 @@ pub(super) struct Update {
     user: String,
     started: Option<String>,
     upid: String,
+    package: Option<Package>,
     nodes: Vec<Node>,
     waiting_for: String,
     failure: String,
     restarted_guests: Vec<u32>,
     stopped_guests: Vec<u32>,
+}
+
+#[derive(Debug, Serialize)]
+struct Package {
+    name: String,
+    sha256: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -85,6 +92,11 @@ impl From<&RollingUpdate> for Update {
             user: update.user.clone(),
             started: rfc3339(update.start_time.as_ref()),
             upid: update.upid.clone(),
+            package: update
+                .options
+                .clone()
+                .and_then(|options| options.package)
+                .map(|it| Package { name: it.name, sha256: it.sha256 }),
             nodes: nodes.collect(),
             waiting_for: update.waiting_for.clone(),
             failure: update.failure.clone(),
@@ -118,11 +130,12 @@ impl From<PlanRollingUpdateResponse> for Plan {
 
 pub(super) fn status_text(update: &RollingUpdate) -> String {
     let started = timestamp(update.start_time.as_ref()).map(local).unwrap_or_default();
-    let Update { state, user, upid, nodes, waiting_for, failure, .. } = update.into();
+    let Update { state, user, upid, package, nodes, waiting_for, failure, .. } = update.into();
     let facts = [
         ("State:", state),
         ("Started:", format!("{started} by {user}")),
         ("Task:", upid),
+        ("Package:", package.map(|it| format!("{}, SHA-256 {}", it.name, it.sha256)).unwrap_or_default()),
         ("Waiting:", waiting_for),
         ("Failure:", failure),
     ];

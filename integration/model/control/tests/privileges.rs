@@ -155,7 +155,7 @@ Admin PoolAdmin:
     config.Config Put Mkdir Rename Delete Touch Transact
     firewall.Firewall EditRules
     guest.Guest Unlock
-    guest.BackupJob SetBackupJob DeleteBackupJob
+    guest.BackupJob SetBackupJob DeleteBackupJob SetSnapshotJob DeleteSnapshotJob QueueSnapshotJob
     guest.Catalog UpdateCatalog
     guest.Content DownloadContent QueryUrl
     task.Task StopTask
@@ -173,7 +173,7 @@ nobody:
     cluster.FloatingAddress CheckFloatingAddress
     cluster.Network ExtendLease
     guest.Hold HoldGuests ShutDownHeldGuests ReleaseGuests
-    cluster.Update GetUpdateReadiness
+    cluster.Update GetUpdateReadiness WritePackage ReadPackage
     cluster.Restore PlanRestore ApplyRestore ActivateImport
     quorum.Quorum SetExpected Reload
     membership.Membership Group AttachService Reload Leave CheckConfiguration

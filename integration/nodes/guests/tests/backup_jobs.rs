@@ -161,3 +161,72 @@ async fn long_the_runs_of_a_failed_node_are_reported_until_it_is_back() {
     state_has(node, "job", "/last/state", "succeeded".into()).await;
     metric_is(node, "guest_backup_job_results", "missed", 0.0).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_job_prunes_only_its_own_snapshots_and_reports_a_failure() {
+    const JOB: &str = "/cluster/jobs/snapshot/often";
+    if !has_qemu() {
+        return;
+    }
+    let lab = cluster(2).await;
+    let (node, other) = (lab.node(1), lab.node(2));
+    let pvesh = async |line: &str| run_ok(node, "pvesh", &line.split(' ').collect::<Vec<_>>()).await;
+    qm_line(other, "create 100 --scsi0 nas:0.001,format=qcow2").await;
+    qm_line(other, "snapshot 100 often-20200101-000000").await;
+    qm_line(node, "create 101 --scsi0 nas:0.001,format=raw").await;
+    qm_line(node, "create 102").await;
+    qm_line(node, "template 102").await;
+    let names = async || -> Vec<String> {
+        let listed: Vec<Value> =
+            serde_json::from_str(&pvesh("get /nodes/hp2/qemu/100/snapshot --output-format json").await)
+                .unwrap();
+        listed
+            .iter()
+            .map(|one| one["name"].as_str().unwrap().to_owned())
+            .filter(|name| name != "current")
+            .collect()
+    };
+    let states = async || -> Value {
+        let report: Value =
+            serde_json::from_str(&run_ok(node, "pvesm", &["jobs", "-o", "json"]).await).unwrap();
+        assert_eq!(report["not_backed_up"].as_array().unwrap().len(), 3, "{report}");
+        report["snapshot_jobs"][0]["guests"].clone()
+    };
+
+    pvesh(&format!("create {JOB} --all 1 --schedule *:*:0/2 --prune-snapshots keep-last=2")).await;
+    let seen = std::sync::Mutex::new(std::collections::BTreeSet::new());
+    wait::until("the job has taken three snapshots", async || {
+        let (names, mut seen) = (names().await, seen.lock().unwrap());
+        seen.extend(names);
+        if seen.len() > 3 { Ok(()) } else { Err(format!("{seen:?}")) }
+    })
+    .await;
+    pvesh(&format!("set {JOB} --schedule {NEVER}")).await;
+    wait::until("the last run has ended", async || {
+        let record = cli::done(other, &["cfg", "get", "priv/quorate/jobs/100.json"]).await;
+        if record.contains(NEVER) && record.contains(r#""run":null"#) { Ok(()) } else { Err(record) }
+    })
+    .await;
+    lab.settled(&lab.all()).await;
+    let (before, guests) = (names().await, states().await);
+    assert!(before.len() == 3 && before[0] == "often-20200101-000000", "{before:?}");
+    assert_eq!(guests[0]["last"]["detail"], before[2], "{guests}");
+    assert!(guests[2]["last"]["detail"].as_str().unwrap().contains("template"), "{guests}");
+    logged(node, &["snapshot job 'often'", "failed for guest 101"], 1).await;
+    wait::until("doctor reports the failure", async || {
+        let said = cli::pvecm(node, &["doctor"]).await.out;
+        if said.contains("snapshot job 'often' failed for guest 101") { Ok(()) } else { Err(said) }
+    })
+    .await;
+
+    // The change of the job wakes the schedulers, which would otherwise find the extra run half a minute later.
+    pvesh(&format!("create {JOB}/run")).await;
+    pvesh(&format!("set {JOB} --exclude 101 --prune-snapshots keep-last=1")).await;
+    wait::until("the extra run has pruned", async || {
+        let names = names().await;
+        if names.len() == 2 && !before.contains(&names[1]) { Ok(()) } else { Err(format!("{names:?}")) }
+    })
+    .await;
+    pvesh(&format!("delete {JOB}")).await;
+    assert_eq!(names().await.len(), 2);
+}

@@ -421,3 +421,50 @@ async fn long_an_update_stops_at_a_failure_pauses_outlives_its_first_node_and_is
         assert!(cli::pvecm(first, &["doctor"]).await.out.contains(error));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_package_file_reaches_every_node_and_a_damaged_copy_is_replaced() {
+    let lab = Lab::cluster(3).await;
+    let (first, last) = (lab.node(1), lab.node(3));
+    let numbers = (0..400_000_u32).flat_map(u32::to_be_bytes);
+    let content: Vec<u8> = b"!<arch>\ndebian-binary".iter().copied().chain(numbers).collect();
+    fs::write(file(first, "a.deb"), &content).expect("a writable root");
+    let start = |name| format!("start --reboot never --package {}", file(first, name).display());
+    let set_command = |node: &Node, command: &str| {
+        let path = node.root().node_toml();
+        let text = fs::read_to_string(&path).expect("node.toml");
+        let others = text.split("update_command").next().unwrap_or_default();
+        fs::write(&path, format!("{others}update_command = '{command}'\n")).expect("node.toml");
+    };
+    lab.all().into_iter().for_each(|node| set_command(node, "true"));
+    let said = update(first, &format!("{} --dry-run", start("a.deb")), 2).await;
+    assert!(said.contains("node 'hp2' does not use $QUORATE_PACKAGE"), "{said}");
+    let install = r#"[ ! -e fail ] && cp "$QUORATE_PACKAGE" installed"#;
+    lab.all().into_iter().for_each(|node| set_command(node, install));
+    let said = cli::pvecm(first, &["rolling-update", "start", "--package", "missing.deb"]).await;
+    assert!(said.err.contains("cannot read"), "{said:?}");
+    fs::write(file(first, "text"), "text").expect("a writable root");
+    let said =
+        cli::pvecm(first, &["rolling-update", "start", "--package", &file(first, "text").to_string_lossy()])
+            .await;
+    assert!(said.err.contains("not a Debian package"), "{said:?}");
+
+    touch(last, "fail");
+    update(first, &format!("{} --detach", start("a.deb")), 0).await;
+    assert_eq!(state_is(first, "failed").await["package"]["name"], "a.deb");
+    remove(last, "fail");
+    let copies = fs::read_dir(file(last, "var/lib/quorate/clusterd/update/packages")).expect("the copies");
+    copies.flatten().for_each(|copy| fs::write(copy.path(), vec![0; content.len()]).expect("the copy"));
+    update(first, "resume --detach", 0).await;
+    let failed = state_is(first, "failed").await;
+    assert!(failed["failure"].as_str().is_some_and(|why| why.contains("checksum")), "{failed:#}");
+    assert!(!file(last, "installed").exists());
+    update(first, "resume", 0).await;
+    for node in lab.all() {
+        assert!(
+            fs::read(file(node, "installed")).expect("the command has run") == content,
+            "{}",
+            node.name()
+        );
+    }
+}

@@ -1,4 +1,4 @@
-//! Reports this node's scheduled backups from the job records in the config store.
+//! Reports this node's scheduled backups and snapshots from the job records in the config store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use quorate_client::{Error, Event};
 use quorate_formats::{
     jobs::{
-        self,
+        self, Kind,
         record::{DIRECTORY, Record},
     },
     paths::JOBS_CFG,
@@ -57,12 +57,13 @@ impl Reporter<'_> {
             let own: BTreeSet<u32> = guests.iter().filter(|it| it.node == name).map(|it| it.vmid).collect();
             let definitions = store.get(JOBS_CFG).await?.and_then(|file| jobs::parse(&file.content).ok());
             // The first line of a repeated key applies.
-            let mut settings: BTreeMap<String, Settings> = definitions
+            let mut settings: BTreeMap<String, (Kind, Settings)> = definitions
                 .into_iter()
                 .flatten()
-                .map(|job| (job.id, job.settings.into_iter().rev().collect()))
+                .map(|job| (job.id, (job.kind, job.settings.into_iter().rev().collect())))
                 .collect();
-            super::add_defaults(self.node, settings.values_mut().collect()).await;
+            let backups = settings.values_mut().filter(|(kind, _)| *kind == Kind::Backup);
+            super::add_defaults(self.node, backups.map(|(_, settings)| settings).collect()).await;
             for report in results::of_jobs(name, &self.records, &own, &settings, &reported) {
                 if let Some(message) = report.message {
                     super::send(self.node, message).await;

@@ -7,15 +7,17 @@ use std::{
 
 use quorate_proto::cluster::v1::{
     RebootPolicy, RollingUpdate, RollingUpdateLogLine, RollingUpdateNode, RollingUpdateOptions,
-    RollingUpdateState, UpdateStep,
+    RollingUpdateState, UpdatePackage, UpdateStep,
 };
-use update_core::{Line, LineKind, Options, Reboot, Record, State, Step};
+use update_core::{Line, LineKind, Options, Package, Reboot, Record, State, Step};
 
 use crate::error::{Error, Result};
 
 /// The node timeout in seconds: servers can take many minutes to boot.
 const NODE_TIMEOUT: u64 = 20 * 60;
 const NODE_TIMEOUTS: RangeInclusive<u64> = 10..=24 * 3600;
+const PACKAGE_MAX: u64 = 2 << 30;
+const PACKAGE_NAME_MAX: usize = 200;
 
 pub(super) fn reboot(policy: RebootPolicy) -> Option<Reboot> {
     match policy {
@@ -45,6 +47,24 @@ pub(super) fn options(options: &RollingUpdateOptions) -> Result<Options> {
     let node_timeout =
         node_timeout.ok_or_else(|| Error::invalid_field("node_timeout", "expected 10 s to 24 h"))?;
     Ok(Options { reboot: reboot(policy), node_timeout, shutdown_unplaced: options.shutdown_unplaced })
+}
+
+pub(super) fn package(package: Option<UpdatePackage>) -> Result<Package> {
+    let UpdatePackage { name, sha256, size } = package.unwrap_or_default();
+    let fault = if !Package::is_checksum(&sha256) {
+        "expected a SHA-256 checksum of 64 lowercase hex digits"
+    } else if !(1..=PACKAGE_MAX).contains(&size) {
+        "expected a size from 1 byte to 2 GiB"
+    } else if name.chars().count() > PACKAGE_NAME_MAX || name.contains(char::is_control) {
+        "expected a name of at most 200 printable characters"
+    } else {
+        return Ok(Package { name, sha256, size });
+    };
+    Err(Error::invalid_field("package", fault))
+}
+
+pub(super) fn package_message(Package { name, sha256, size }: &Package) -> UpdatePackage {
+    UpdatePackage { name: name.clone(), sha256: sha256.clone(), size: *size }
 }
 
 pub(super) fn update(record: &Record) -> RollingUpdate {
@@ -78,6 +98,7 @@ pub(super) fn update(record: &Record) -> RollingUpdate {
             reboot: policy(record.options.reboot).into(),
             node_timeout: Duration::from_secs(record.options.node_timeout).try_into().ok(),
             shutdown_unplaced: record.options.shutdown_unplaced,
+            package: record.package.as_ref().map(package_message),
         }),
     }
 }

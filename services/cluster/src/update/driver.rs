@@ -9,7 +9,7 @@ use quorate_proto::ha::v1::{
     maintenance_service_client::MaintenanceServiceClient,
 };
 use quorate_task::Origin;
-use update_core::{Action, Facts, Job, Local, PATH, Record, State, Step, Updater};
+use update_core::{Action, Facts, Job, JobKind, Local, PATH, Record, State, Step, Updater};
 
 use super::{Updates, observe};
 use crate::{daemons::WRITE, error::Result};
@@ -60,7 +60,7 @@ impl Updates {
         let node = self.node.clone();
         let (updater, boot) =
             (Updater::new(node.name.as_str()), quorate_daemon::host_power::boot_id(&node.root));
-        let mut driver = Driver { updates: self, updater, boot, start: Instant::now() };
+        let mut driver = Driver { updates: self.clone(), updater, boot, start: Instant::now() };
         let rounds = async {
             let mut changes = node.store.watch([PATH]);
             loop {
@@ -72,7 +72,8 @@ impl Updates {
                 let _ = tokio::time::timeout(interval, changes.next()).await;
             }
         };
-        let _: Option<()> = node.shutdown.run_until_cancelled(rounds).await;
+        let _: Option<()> =
+            node.shutdown.run_until_cancelled(async { tokio::join!(rounds, self.copy_packages()).0 }).await;
     }
 }
 
@@ -116,6 +117,7 @@ impl Driver {
                     clusterd_base::blocking(move || jobs.observe(&id, offset)).await?;
                 needs_all = local.job == Job::NotStarted;
             }
+            local.transfer = record.package.as_ref().and_then(|package| updates.transfer(package));
             // After the job, which may create the file.
             local.reboot_required = observe::needs_reboot(&updates.node.root);
             local.boot.clone_from(&self.boot);
@@ -178,7 +180,8 @@ impl Driver {
             }
             Action::Launch { job, kind } => {
                 tracing::info!(job, ?kind, "starting a command of the rolling update");
-                if let Err(error) = updates.jobs.launch(&job, kind).await {
+                let package = record.package.as_ref().filter(|_| kind == JobKind::Update);
+                if let Err(error) = updates.jobs.launch_with(&job, kind.into(), package).await {
                     let directory = updates.jobs.directory().display();
                     self.updater.called(Err(format!("cannot record the command in {directory}: {error}")));
                 }

@@ -1,7 +1,8 @@
 //! Update, reboot and power-off commands.
 //!
 //! A command may restart or replace clusterd, so a separate process runs it: clusterd's own program with `FLAG`. Under systemd
-//! that is a transient unit, outside clusterd's sandbox and control group. It takes the command from node.toml, never from its caller.
+//! that is a transient unit, outside clusterd's sandbox and control group. It takes the command from node.toml or the
+//! defaults, never from its caller.
 //!
 //! | file in `var/lib/quorate/clusterd/update/` | meaning |
 //! |---|---|
@@ -28,10 +29,19 @@ use clusterd_base::detached;
 use quorate_daemon::{Root, atomic_file, node_update::UpdateConfig, telemetry::chain};
 use quorate_state::Format;
 use serde::{Deserialize, Serialize};
-use update_core::{Job, JobKind, Output};
+use update_core::{Job, JobKind, Output, Package};
+
+use super::package;
 
 /// The first argument of the process that runs a job.
 const FLAG: &str = "--run-update-job";
+/// The default update command. It keeps changed configuration files, and fails rather than remove a package or use outdated lists.
+const APT: &str = concat!(
+    "export DEBIAN_FRONTEND=noninteractive; ",
+    "apt='apt-get -y --no-remove -o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold'; ",
+    r#"if [ -n "$QUORATE_PACKAGE" ]; then $apt install --reinstall "$QUORATE_PACKAGE"; "#,
+    "else apt-get update --error-on=any && $apt dist-upgrade; fi"
+);
 const POLL: Duration = Duration::from_millis(50);
 /// How long the process of a job may take to start.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,16 +59,22 @@ pub(crate) struct Jobs {
     root: Root,
     directory: PathBuf,
     has_systemd: bool,
+    pub(super) packages: package::Files,
 }
 
 /// Runs a job if this process was started for that, and returns the exit code.
 #[must_use]
 pub fn main() -> Option<ExitCode> {
     let arguments: Vec<_> = env::args_os().skip(1).collect();
-    let [flag, kind, id, root] = &arguments[..] else { return None };
+    let ([flag, kind, id, root], package) = arguments.split_first_chunk()?;
+    let package = match package {
+        [] => None,
+        [sha256] => Some(sha256.to_str().filter(|text| Package::is_checksum(text))?),
+        _ => return None,
+    };
     let kind = [Kind::Update, Kind::Reboot, Kind::PowerOff].into_iter().find(|known| kind == known.word())?;
     let id = id.to_str().filter(|_| flag == FLAG)?;
-    Some(match Jobs::new(&Root::new(root), false).run(id, kind) {
+    Some(match Jobs::new(&Root::new(root), false).run(id, kind, package) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("clusterd: cannot record job {id}: {error}");
@@ -98,7 +114,10 @@ impl Kind {
     pub(crate) fn command(self, root: &Root, config: &UpdateConfig) -> Option<String> {
         let default = (root.as_path() == Path::new("/")).then(|| format!("systemctl {}", self.word()));
         match self {
-            Self::Update => config.command.clone(),
+            Self::Update => {
+                let has_apt = default.is_some() && Path::new("/usr/bin/apt-get").exists();
+                config.command.clone().or_else(|| has_apt.then(|| APT.to_owned()))
+            }
             Self::Reboot => config.reboot_command.clone().or(default),
             Self::PowerOff => config.poweroff_command.clone().or(default),
         }
@@ -107,7 +126,13 @@ impl Kind {
 
 impl Jobs {
     pub(crate) fn new(root: &Root, has_systemd: bool) -> Self {
-        Self { root: root.clone(), directory: root.state_dir(crate::NAME).join("update"), has_systemd }
+        let directory = root.state_dir(crate::NAME).join("update");
+        Self {
+            root: root.clone(),
+            packages: package::Files::new(directory.join("packages")),
+            directory,
+            has_systemd,
+        }
     }
 
     pub(super) fn directory(&self) -> &Path {
@@ -145,7 +170,17 @@ impl Jobs {
     /// # Errors
     /// If that failure cannot be recorded.
     pub(crate) async fn launch(&self, id: &str, kind: impl Into<Kind>) -> io::Result<()> {
-        let cause = match tokio::time::timeout(LAUNCH_TIMEOUT, self.spawn(id, kind.into())).await {
+        self.launch_with(id, kind.into(), None).await
+    }
+
+    /// [`Self::launch`] for a command that gets a package.
+    pub(super) async fn launch_with(
+        &self,
+        id: &str,
+        kind: Kind,
+        package: Option<&Package>,
+    ) -> io::Result<()> {
+        let cause = match tokio::time::timeout(LAUNCH_TIMEOUT, self.spawn(id, kind, package)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no process within {} s", LAUNCH_TIMEOUT.as_secs()),
@@ -156,7 +191,7 @@ impl Jobs {
         }
     }
 
-    async fn spawn(&self, id: &str, kind: Kind) -> io::Result<()> {
+    async fn spawn(&self, id: &str, kind: Kind, package: Option<&Package>) -> io::Result<()> {
         let mut unit = vec![
             format!("--unit=quorate-update-{id}"),
             format!("--description=Quorate: {} command", kind.word()),
@@ -170,6 +205,7 @@ impl Jobs {
         }
         let mut command = detached::command(self.has_systemd, &unit)?;
         command.args([FLAG, kind.word(), id]).arg(std::path::absolute(self.root.as_path())?);
+        command.args(package.map(|package| &package.sha256));
         let mut child = command.spawn()?;
         loop {
             let status = child.try_wait()?;
@@ -239,7 +275,7 @@ mod tests {
 
     fn run(settings: &str, kind: Kind) -> (Job, Vec<String>) {
         let (_directory, jobs) = node(settings);
-        jobs.run("a-1", kind).unwrap();
+        jobs.run("a-1", kind, None).unwrap();
         let (job, output) = jobs.observe("a-1", 0);
         (job, output.lines)
     }
@@ -250,8 +286,8 @@ mod tests {
             r#"update_command = 'echo x >>runs; echo $QUORATE_NODE http://u:pw@h/ >&2; printf "1%%\r2%%\nend"'"#,
         );
         assert_eq!(jobs.observe("a-1", 0).0, Job::NotStarted);
-        jobs.run("a-1", Kind::Update).unwrap();
-        jobs.run("a-1", Kind::Update).unwrap();
+        jobs.run("a-1", Kind::Update, None).unwrap();
+        jobs.run("a-1", Kind::Update, None).unwrap();
         let (job, output) = jobs.observe("a-1", 0);
         assert_eq!(
             (job, output.lines),
@@ -287,6 +323,32 @@ mod tests {
             assert_eq!(kind.command(&Root::new("/"), &config).as_deref(), Some(default));
             assert_eq!(kind.command(&Root::new("/tmp/n1"), &config), None);
         }
+    }
+
+    #[test]
+    fn the_default_update_command_installs_the_package_or_else_all_updates() {
+        let (config, has_apt) = (UpdateConfig::default(), Path::new("/usr/bin/apt-get").exists());
+        assert_eq!(Kind::Update.command(&Root::new("/"), &config).as_deref(), has_apt.then_some(APT));
+        assert_eq!(Kind::Update.command(&Root::new("/tmp/n1"), &config), None);
+        // The only program on this search path prints its arguments.
+        let directory = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/bin/echo", directory.path().join("apt-get")).unwrap();
+        for (package, calls, end) in
+            [("", 2, " dist-upgrade\n"), ("/a b.deb", 1, " install --reinstall /a b.deb\n")]
+        {
+            let mut shell = std::process::Command::new("/bin/sh");
+            shell.args(["-c", APT]).env("PATH", directory.path()).env(package::VARIABLE, package);
+            let said = String::from_utf8(shell.output().unwrap().stdout).unwrap();
+            assert!(said.ends_with(end) && said.lines().count() == calls, "{said}");
+        }
+    }
+
+    #[test]
+    fn a_command_does_not_start_without_its_package() {
+        let (directory, jobs) = node("update_command = 'touch ran'");
+        jobs.run("a-1", Kind::Update, Some(&"0".repeat(64))).unwrap();
+        assert!(matches!(jobs.observe("a-1", 0).0, Job::Failed(why) if why.contains("could not be started")));
+        assert!(!directory.path().join("ran").exists());
     }
 
     #[test]

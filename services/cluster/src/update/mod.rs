@@ -7,6 +7,7 @@
 //! | `observe` | the facts: health of the nodes, maintenance, the boot |
 //! | `locks` | config locks that no task holds |
 //! | `job` | update and reboot commands, in a process that outlives clusterd |
+//! | `package` | the package file that the nodes copy and install |
 //! | `task` | the task, which mirrors the stored log |
 //! | `convert` | the record as gRPC messages |
 
@@ -15,6 +16,7 @@ mod driver;
 pub mod job;
 mod locks;
 mod observe;
+mod package;
 mod service;
 mod task;
 
@@ -40,6 +42,8 @@ pub struct Updates {
     recorder: Recorder,
     floating: Floating,
     jobs: job::Jobs,
+    /// Why the last attempt to copy the update's package has failed.
+    copy_failure: Arc<parking_lot::Mutex<Option<String>>>,
     metrics: driver::Metrics,
 }
 
@@ -48,7 +52,14 @@ impl Updates {
     #[must_use]
     pub fn new(daemon: &Daemon, node: Arc<LocalNode>, recorder: Recorder, floating: Floating) -> Self {
         let jobs = job::Jobs::new(&node.root, daemon.manager.is_present());
-        Self { node, recorder, floating, jobs, metrics: driver::Metrics::register(daemon) }
+        Self {
+            node,
+            recorder,
+            floating,
+            jobs,
+            copy_failure: Arc::default(),
+            metrics: driver::Metrics::register(daemon),
+        }
     }
 
     /// Continues the tasks of rolling updates among the recovered ones, and returns the others.

@@ -145,7 +145,7 @@ impl Updates {
         Readiness {
             problems,
             can_reboot: job::Kind::Reboot.command(&node.root, &config).is_some(),
-            command: config.command.unwrap_or_default(),
+            command: job::Kind::Update.command(&node.root, &config).unwrap_or_default(),
             reboot: reboot.into(),
             busy: self.jobs.is_busy(),
             device_votes: votes

@@ -15,9 +15,9 @@ use quorate_proto::{
 use quorate_task::{Origin, Task};
 use quorate_types::Reason;
 use tonic::{Code, Request, Response, Status};
-use update_core::{Options, PATH, Record, Request as Control, State};
+use update_core::{Options, PATH, Package, Record, Request as Control, State};
 
-use super::{Updates, convert, observe};
+use super::{Updates, convert, observe, package};
 use crate::{
     caller::Caller,
     checks::NOTHING_CHANGED,
@@ -62,7 +62,7 @@ impl Updates {
     async fn plan(
         &self,
         nodes: &[String],
-        options: Options,
+        (options, has_package): (Options, bool),
         what: &str,
     ) -> Result<api::PlanRollingUpdateResponse> {
         if self.node.cluster_conf().await.is_none() {
@@ -75,6 +75,9 @@ impl Updates {
         let facts = observe::facts(&votes, &responses);
         let mut obstacles = facts.health_obstacles();
         obstacles.extend(self.failed_guests().await);
+        if has_package {
+            obstacles.extend(self.level_obstacle().await?);
+        }
         let maintenances = maintenances.map_err(|why| obstacles.push(why)).unwrap_or_default();
         let vmid = |guest: Option<&PlacementGuest>| guest.map_or(0, |guest| guest.vmid);
         let mut nodes = Vec::new();
@@ -90,6 +93,7 @@ impl Updates {
                 obstacles: facts.node_obstacles(&name, options.reboot),
                 ..NodeUpdatePlan::default()
             };
+            node.obstacles.extend(package::command_obstacle(&name, &node.command).filter(|_| has_package));
             let (plan, unchecked) = plan.map_err(|why| node.obstacles.push(why)).unwrap_or_default();
             node.obstacles.extend(observe::one_way(&name, &plan));
             if options.shutdown_unplaced {
@@ -110,7 +114,12 @@ impl Updates {
         Ok(api::PlanRollingUpdateResponse { nodes, obstacles })
     }
 
-    async fn start(&self, request: api::RollingUpdateOptions, user: &str) -> Result<Record> {
+    async fn start(
+        &self,
+        request: api::RollingUpdateOptions,
+        package: Option<Package>,
+        user: &str,
+    ) -> Result<Record> {
         let options = convert::options(&request)?;
         let running = |state| {
             let message = format!("{CANNOT_START}: {}", unfinished(state));
@@ -120,7 +129,10 @@ impl Updates {
         if let Some((record, _)) = previous.as_ref().filter(|(record, _)| !record.state.is_final()) {
             return Err(running(record.state));
         }
-        let plan = self.plan(&request.nodes, options, CANNOT_START).await?;
+        let plan = self.plan(&request.nodes, (options, package.is_some()), CANNOT_START).await?;
+        if package.as_ref().is_some_and(|package| self.transfer(package).is_some()) {
+            return Err(Error::invalid_field("package", "this node does not have the file; upload it first"));
+        }
         let of_nodes = plan.nodes.iter().flat_map(|node| &node.obstacles);
         let obstacles: Vec<String> = plan.obstacles.iter().chain(of_nodes).cloned().collect();
         if !obstacles.is_empty() {
@@ -129,6 +141,9 @@ impl Updates {
         }
         let nodes: Vec<String> = plan.nodes.into_iter().map(|node| node.node).collect();
         let mut record = Record::new(&format!("{:016x}", rand::random::<u64>()), user, &nodes, options);
+        if let Some(package) = package {
+            record = record.with_package(package);
+        }
         record.started = clock::now();
         record.track_guests(&self.running_guests().await.context(CANNOT_START)?);
         let task = self.begin(&record.id, user).await;
@@ -205,6 +220,16 @@ impl Updates {
     }
 }
 
+/// The package of a request. Only root may choose one, even among those that root has uploaded.
+fn package_of(caller: &Caller, options: &api::RollingUpdateOptions) -> Result<Option<Package>> {
+    if options.package.is_some() && !matches!(caller, Caller::Local { .. } | Caller::Node(_)) {
+        let message =
+            "only root on a node can install a package; run 'pvecm rolling-update start --package' there";
+        return Err(Error::new(Code::PermissionDenied, Reason::OperatorOnly, message));
+    }
+    options.package.clone().map(|package| convert::package(Some(package))).transpose()
+}
+
 fn unfinished(state: State) -> String {
     let remedy = if state.is_active() {
         "follow it with 'pvecm rolling-update status --follow'"
@@ -229,13 +254,15 @@ impl UpdateService for Updates {
         &self,
         request: Request<api::PlanRollingUpdateRequest>,
     ) -> Result<Response<api::PlanRollingUpdateResponse>, Status> {
-        let is_login = matches!(Caller::of(&request), Caller::User(_));
+        let caller = Caller::of(&request);
         let options = request.into_inner().options.unwrap_or_default();
-        let mut plan =
-            self.plan(&options.nodes, convert::options(&options)?, "cannot plan a rolling update").await?;
+        let has_package = package_of(&caller, &options)?.is_some();
+        let mut plan = self
+            .plan(&options.nodes, (convert::options(&options)?, has_package), "cannot plan a rolling update")
+            .await?;
         let last = super::stored(&self.node).await?.filter(|record| !record.state.is_final());
         plan.obstacles.extend(last.map(|record| unfinished(record.state)));
-        if is_login {
+        if matches!(caller, Caller::User(_)) {
             for node in &mut plan.nodes {
                 node.command.clear();
             }
@@ -248,8 +275,9 @@ impl UpdateService for Updates {
         request: Request<api::StartRollingUpdateRequest>,
     ) -> Result<Response<api::StartRollingUpdateResponse>, Status> {
         let (updates, user) = (self.clone(), Origin::of(&request)?.user);
-        let options = request.into_inner().options.unwrap_or_default();
-        let record = self.node.detach(async move { updates.start(options, &user).await }).await?;
+        let (caller, options) = (Caller::of(&request), request.into_inner().options.unwrap_or_default());
+        let package = package_of(&caller, &options)?;
+        let record = self.node.detach(async move { updates.start(options, package, &user).await }).await?;
         Ok(with_task(api::StartRollingUpdateResponse { update: Some(convert::update(&record)) }, &record))
     }
 
@@ -299,5 +327,47 @@ impl UpdateService for Updates {
         _: Request<api::GetUpdateReadinessRequest>,
     ) -> Result<Response<api::GetUpdateReadinessResponse>, Status> {
         Ok(Response::new(self.readiness().await))
+    }
+
+    async fn write_package(
+        &self,
+        request: Request<api::WritePackageRequest>,
+    ) -> Result<Response<api::WritePackageResponse>, Status> {
+        let api::WritePackageRequest { package, offset, data } = request.into_inner();
+        let package = convert::package(package)?;
+        let received = self.append(package.clone(), offset, data.into()).await?.unwrap_or(package.size);
+        Ok(Response::new(api::WritePackageResponse { received }))
+    }
+
+    async fn read_package(
+        &self,
+        request: Request<api::ReadPackageRequest>,
+    ) -> Result<Response<api::ReadPackageResponse>, Status> {
+        let api::ReadPackageRequest { package, offset } = request.into_inner();
+        let data = self.read(convert::package(package)?, offset).await?;
+        Ok(Response::new(api::ReadPackageResponse { data: data.into() }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_root_chooses_a_package_and_only_by_a_checksum() {
+        let with = |sha256: &str| api::RollingUpdateOptions {
+            package: Some(api::UpdatePackage {
+                name: "a.deb".to_owned(),
+                sha256: sha256.to_owned(),
+                size: 1,
+            }),
+            ..Default::default()
+        };
+        let (root, login, valid) =
+            (Caller::Local { uid: Some(0) }, Caller::User("root@pam".to_owned()), "a".repeat(64));
+        assert!(package_of(&root, &with(&valid)).unwrap().is_some());
+        assert_eq!(package_of(&root, &with("../a")).unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(package_of(&login, &with(&valid)).unwrap_err().code(), Code::PermissionDenied);
+        assert_eq!(package_of(&login, &api::RollingUpdateOptions::default()).unwrap(), None);
     }
 }

@@ -194,7 +194,8 @@ fn membership(table: &mut Table) {
                 move_guests(true, required);
             }),
         )
-        .add("GetUpdateReadiness", only(NodeCertificate));
+        .add("WritePackage", only(Root))
+        .add("GetUpdateReadiness ReadPackage", only(NodeCertificate));
     service(table, "quorate.cluster.v1.FloatingAddressService")
         .add("GetFloatingAddress", audit())
         .add("SetFloatingAddress RemoveFloatingAddress", cluster(Manage, &[SysModify]))
@@ -360,7 +361,14 @@ fn guest_services(table: &mut Table) {
     service(table, "quorate.guest.v1.BackupJobService")
         .add("ListBackupJobs", audit())
         .add("SetBackupJob", by_request(Manage, SET_JOB, guests::set_backup_job))
-        .add("DeleteBackupJob", cluster(Manage, &[SysModify]))
+        .add(
+            "SetSnapshotJob QueueSnapshotJob",
+            by_request(Manage, "`Sys.Modify` and `VM.Snapshot` on `/`", |(): (), required| {
+                required.on("/", &[SysModify]);
+                required.on("/", &[VmSnapshot]);
+            }),
+        )
+        .add("DeleteBackupJob DeleteSnapshotJob", cluster(Manage, &[SysModify]))
         .add("RunBackupJob", by_request(Manage, BACKUP, guests::run_backup_job));
     service(table, "quorate.guest.v1.ReplicationJobService")
         .add("ListReplicationJobs", list(GUESTS, filters::replication_jobs))

@@ -12,7 +12,7 @@
 //! | [`container`] | LXC's configuration for a container, its log, and templates |
 //! | [`readiness`] | whether a guest of Proxmox VE would start here |
 //! | [`archive`] | backup archives in the format of Proxmox VE |
-//! | [`schedule`] | when and where backup jobs run |
+//! | [`schedule`] | when and where backup and snapshot jobs run |
 //! | [`qmp`] | the messages of QEMU's control socket |
 //!
 //! Sources: qm.conf(5), pct.conf(5); QEMU's QMP reference and invocation.

@@ -1,5 +1,6 @@
 //! BackupJobService.
 
+use quorate_formats::jobs::Kind;
 use quorate_proto::guest::v1::{self as api, backup_job_service_server::BackupJobService};
 use tonic::{Request, Response, Status};
 
@@ -23,7 +24,8 @@ impl BackupJobService for Service {
         request: Request<api::SetBackupJobRequest>,
     ) -> Result<Response<api::SetBackupJobResponse>, Status> {
         let (guests, access, request) = (self.guests.clone(), Access::of(&request), request.into_inner());
-        run_to_completion(async move { jobs::edit::set_backup_job(&guests, request, access).await }).await
+        run_to_completion(async move { jobs::edit::set_job(&guests, Kind::Backup, request, access).await })
+            .await
     }
 
     async fn delete_backup_job(
@@ -32,8 +34,43 @@ impl BackupJobService for Service {
     ) -> Result<Response<api::DeleteBackupJobResponse>, Status> {
         let (guests, id) = (self.guests.clone(), request.into_inner().id);
         run_to_completion(async move {
-            jobs::edit::delete_backup_job(&guests, &id).await.map(|()| api::DeleteBackupJobResponse {})
+            jobs::edit::delete_job(&guests, Kind::Backup, &id).await.map(|()| api::DeleteBackupJobResponse {})
         })
+        .await
+    }
+
+    async fn set_snapshot_job(
+        &self,
+        request: Request<api::SetSnapshotJobRequest>,
+    ) -> Result<Response<api::SetSnapshotJobResponse>, Status> {
+        let (guests, access) = (self.guests.clone(), Access::of(&request));
+        let api::SetSnapshotJobRequest { id, entries, add, digest } = request.into_inner();
+        let request = api::SetBackupJobRequest { id, entries, add, digest };
+        run_to_completion(async move {
+            jobs::edit::set_job(&guests, Kind::Snapshot, request, access).await.map(|_| Default::default())
+        })
+        .await
+    }
+
+    async fn delete_snapshot_job(
+        &self,
+        request: Request<api::DeleteSnapshotJobRequest>,
+    ) -> Result<Response<api::DeleteSnapshotJobResponse>, Status> {
+        let (guests, id) = (self.guests.clone(), request.into_inner().id);
+        run_to_completion(async move {
+            jobs::edit::delete_job(&guests, Kind::Snapshot, &id).await.map(|()| Default::default())
+        })
+        .await
+    }
+
+    async fn queue_snapshot_job(
+        &self,
+        request: Request<api::QueueSnapshotJobRequest>,
+    ) -> Result<Response<api::QueueSnapshotJobResponse>, Status> {
+        let (guests, id) = (self.guests.clone(), request.into_inner().id);
+        run_to_completion(
+            async move { jobs::snapshot::queue(&guests, &id).await.map(|()| Default::default()) },
+        )
         .await
     }
 

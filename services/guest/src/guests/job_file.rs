@@ -29,8 +29,7 @@ pub(crate) async fn end_exclusions(guests: &Registry, vmid: Vmid, ids: &[String]
     };
     change_jobs(guests, "", include).await?;
     for id in ids {
-        let message =
-            format!("backup job '{id}' no longer excludes VMID {vmid}, which a new guest has taken");
+        let message = format!("job '{id}' no longer excludes VMID {vmid}, which a new guest has taken");
         guests.cluster_log(Priority::Warning, message).await;
     }
     Ok(())

@@ -26,6 +26,12 @@ const DETAIL_MAX: usize = 500;
 /// The jobs whose hook script has seen their start but not their end, by ID and scheduled time.
 pub(super) type OpenJobs = Arc<Mutex<BTreeMap<(String, i64), Plan>>>;
 
+/// The ending of an attempt that has failed.
+pub(super) fn ending(error: &Error) -> Ending {
+    let detail = chain(error).chars().take(DETAIL_MAX).collect();
+    if is_blocked(error) { Ending::Blocked(detail) } else { Ending::Failed(detail) }
+}
+
 /// Backs up the guest with the settings of its job.
 pub(super) async fn run(
     guests: Arc<Guests>,
@@ -48,7 +54,6 @@ pub(super) async fn run(
         }
         job.conclude(result, Ok(()))
     };
-    let detail = |error: &Error| chain(error).chars().take(DETAIL_MAX).collect();
     let span = tracing::info_span!("backup.scheduled", vmid = vmid.get());
     // A scheduled run is reported from its job's record.
     let recorded = guests.recorder.begin(Spec::new("vzdump", vmid), ROOT).await;
@@ -56,8 +61,7 @@ pub(super) async fn run(
     let ending = match &result {
         Ok(archive) if archive.volume_id.is_empty() => Ending::Succeeded(archive.path.clone()),
         Ok(archive) => Ending::Succeeded(archive.volume_id.clone()),
-        Err(error) if is_blocked(error) => Ending::Blocked(detail(error)),
-        Err(error) => Ending::Failed(detail(error)),
+        Err(error) => ending(error),
     };
     match result {
         Ok(_) => recorded.finish(Ok(())).await,

@@ -2,8 +2,8 @@
 
 use quorate_client::Priority;
 use quorate_formats::{
-    jobs,
-    settings::{JOBS, excerpt},
+    jobs::{self, Kind},
+    settings::excerpt,
     syntax::{
         property,
         section::{self, Section},
@@ -19,69 +19,77 @@ use crate::{
     ops::backup::plan::ROOT_KEYS,
 };
 
-/// The section type of a backup job.
-const KIND: &str = "vzdump";
 /// The keys of each way to select guests.
 const SELECTORS: [&[&str]; 3] = [&["vmid"], &["pool"], &["all", "exclude"]];
 
 /// Creates or changes a job.
-pub(crate) async fn set_backup_job(
+pub(crate) async fn set_job(
     guests: &Guests,
+    kind: Kind,
     mut request: SetBackupJobRequest,
     access: Access,
 ) -> Result<SetBackupJobResponse, Error> {
-    if request.add && request.id.is_empty() {
+    if request.add && kind == Kind::Snapshot {
+        // An earlier release would not run the job for its guests, and would delete its state for all others.
+        let status = guests.store.status().await?;
+        if status.cluster_level < jobs::SNAPSHOT_LEVEL {
+            let reason = format!("it needs all nodes upgraded: {}", status.level_note);
+            return Err(Error::JobInvalid { kind, id: excerpt(&request.id), reason });
+        }
+    } else if request.add && request.id.is_empty() {
         request.id = format!("backup-{:08x}-{:04x}", rand::random::<u32>(), rand::random::<u16>());
     }
     for ConfigEntry { key, value } in request.entries.iter().filter(|entry| !entry.value.is_empty()) {
         match key.as_str() {
-            "storage" => drop(guests.storages.storage_entry(value).await?),
+            "storage" if kind == Kind::Backup => drop(guests.storages.storage_entry(value).await?),
             "pool" => drop(pool_members(guests, value).await?),
             _ => {}
         }
     }
-    change_jobs(guests, &request.digest, |text| set(text, &request, access)).await?;
+    change_jobs(guests, &request.digest, |text| set(text, kind, &request, access)).await?;
     let findings = request.entries.iter().filter(|entry| !entry.value.is_empty());
-    let findings = findings.flat_map(|entry| JOBS.keys.check(&entry.key, &entry.value));
+    let findings = findings.flat_map(|entry| kind.schema().keys.check(&entry.key, &entry.value));
     let warnings: Vec<String> = findings.map(|finding| finding.to_string()).collect();
     let (id, verb) = (request.id, if request.add { "added" } else { "changed" });
-    guests.cluster_log(Priority::Info, format!("backup job '{id}' was {verb}")).await;
+    guests.cluster_log(Priority::Info, format!("{kind} job '{id}' was {verb}")).await;
     if !warnings.is_empty() {
-        guests.cluster_log(Priority::Warning, format!("backup job '{id}': {}", warnings.join("; "))).await;
+        guests.cluster_log(Priority::Warning, format!("{kind} job '{id}': {}", warnings.join("; "))).await;
     }
     Ok(SetBackupJobResponse { id, warnings })
 }
 
 /// Deletes a job.
-pub(crate) async fn delete_backup_job(guests: &Guests, id: &str) -> Result<(), Error> {
+pub(crate) async fn delete_job(guests: &Guests, kind: Kind, id: &str) -> Result<(), Error> {
     let remove = |text: &str| {
         let mut file = section::parse(text).map_err(Error::JobConfig)?;
-        match file.remove_matching(|section| section.kind == KIND && section.name == id) {
+        match file.remove_matching(|section| section.kind == kind.section() && section.name == id) {
             true => Ok(file.to_string()),
-            false => Err(Error::JobUnknown(excerpt(id))),
+            false => Err(Error::JobUnknown(kind, excerpt(id))),
         }
     };
     change_jobs(guests, "", remove).await?;
-    guests.cluster_log(Priority::Info, format!("backup job '{id}' was deleted")).await;
+    guests.cluster_log(Priority::Info, format!("{kind} job '{id}' was deleted")).await;
     Ok(())
 }
 
 /// The text of the file after a request.
-fn set(text: &str, request: &SetBackupJobRequest, access: Access) -> Result<String, Error> {
+fn set(text: &str, kind: Kind, request: &SetBackupJobRequest, access: Access) -> Result<String, Error> {
     let id = request.id.as_str();
-    let invalid = |reason: String| Error::JobInvalid { id: excerpt(id), reason };
+    let invalid = |reason: String| Error::JobInvalid { kind, id: excerpt(id), reason };
     let mut file = section::parse(text).map_err(Error::JobConfig)?;
-    let is_job = |section: &Section| section.kind == KIND && section.name == id;
+    let is_job = |section: &Section| section.kind == kind.section() && section.name == id;
     if !request.add && !file.iter().any(is_job) {
-        return Err(Error::JobUnknown(excerpt(id)));
+        return Err(Error::JobUnknown(kind, excerpt(id)));
     }
     if request.add && file.iter().any(|section| section.name == id) {
         return Err(Error::JobExists(excerpt(id)));
     }
-    if request.add && !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)) {
+    if request.add
+        && (id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)))
+    {
         return Err(invalid("invalid ID: expected letters, digits, '-' and '_'".to_owned()));
     }
-    let section = file.find_or_insert(is_job, Section::new(KIND, id));
+    let section = file.find_or_insert(is_job, Section::new(kind.section(), id));
     let selects = |keys: &[&str]| {
         request.entries.iter().any(|ConfigEntry { key, value }| {
             keys.contains(&key.as_str()) && !value.is_empty() && property::boolean(value) != Some(false)
@@ -93,8 +101,8 @@ fn set(text: &str, request: &SetBackupJobRequest, access: Access) -> Result<Stri
         }
     }
     for ConfigEntry { key, value } in &request.entries {
-        if !(JOBS.keys.knows(key) || (value.is_empty() && section.get(key).is_some())) {
-            return Err(invalid(format!("'{}' is not a setting of a backup job", excerpt(key))));
+        if !(kind.schema().keys.knows(key) || (value.is_empty() && section.get(key).is_some())) {
+            return Err(invalid(format!("'{}' is not a setting of a {kind} job", excerpt(key))));
         }
         if value.contains(char::is_control) {
             return Err(invalid(format!("'{key}' must be one line without control characters")));
@@ -118,6 +126,10 @@ fn set(text: &str, request: &SetBackupJobRequest, access: Access) -> Result<Stri
 mod tests {
     use super::*;
 
+    fn set(text: &str, request: &SetBackupJobRequest, access: Access) -> Result<String, Error> {
+        super::set(text, Kind::Backup, request, access)
+    }
+
     fn request(id: &str, add: bool, entries: &str) -> SetBackupJobRequest {
         let pairs = entries.split(';').filter_map(|pair| pair.split_once('='));
         let entries =
@@ -134,10 +146,13 @@ mod tests {
 
     #[test]
     fn a_rejected_change_has_its_reason() {
-        let file = "vzdump: usb\n\tschedule daily\n\tall 1\n\tdumpdir /mnt\n\nvzdump: broken\n";
+        let file =
+            "vzdump: usb\n\tschedule daily\n\tall 1\n\tdumpdir /mnt\n\nvzdump: broken\n\nsnapshot: snap\n";
         for (id, add, entries, reason) in [
             ("usb", true, "schedule=daily;all=1", "JOB_EXISTS"),
             ("a", false, "all=1", "JOB_UNKNOWN"),
+            ("snap", true, "schedule=daily;all=1", "JOB_EXISTS"),
+            ("snap", false, "all=1", "JOB_UNKNOWN"),
             ("a b", true, "schedule=daily;all=1", "JOB_INVALID"),
             ("a", true, "schedule=25:00;all=1;enabled=0", "JOB_INVALID"),
             ("a", true, "schedule=daily;all=1;vmid=100", "JOB_INVALID"),

@@ -1,4 +1,4 @@
-//! Findings about backup jobs: one of each kind per job, the same on every node.
+//! Findings about backup and snapshot jobs: one of each kind per job, the same on every node.
 //!
 //! clusterd reports a job that is invalid in itself, as it does every rejected setting.
 
@@ -16,7 +16,7 @@ use quorate_daemon::{
 };
 use quorate_formats::{
     jobs::{
-        self, DEFAULTS_FILE, Job,
+        self, DEFAULTS_FILE, Job, Kind,
         record::{DIRECTORY, RunResult},
     },
     paths::{JOBS_CFG, USER_CFG},
@@ -118,6 +118,7 @@ impl JobCheck {
                         .filter(|guest| is_named || guest.node == guests.node)
                         .collect();
                     if let Destination::Storage(name) = Destination::of(job, &defaults)
+                        && job.kind() == Kind::Backup
                         && (is_named || !known.is_empty())
                     {
                         findings.extend(of_storage(id, name, &known, &storages));
@@ -125,17 +126,20 @@ impl JobCheck {
                     findings.extend(of_coverage(id, job, &selected, &view.unknown_vmids(job)));
                     findings.extend(of_runs(id, job, &selected, &cache.records));
                 }
-                Err(cause) => {
-                    findings.push(blocked(id, cause, "create or correct the pool, or change the job"))
-                }
+                Err(cause) => findings.push(blocked(
+                    definition.kind,
+                    id,
+                    cause,
+                    "create or correct the pool, or change the job",
+                )),
             }
         }
         Ok(findings)
     }
 }
 
-fn blocked(id: &str, cause: &str, remedy: &str) -> Finding {
-    let reason = format!("backup job '{id}' cannot run: {cause}");
+fn blocked(kind: Kind, id: &str, cause: &str, remedy: &str) -> Finding {
+    let reason = format!("{kind} job '{id}' cannot run: {cause}");
     error(Reason::BackupJobBlocked, "", &format!("job:{id}"), reason, remedy)
 }
 
@@ -149,7 +153,8 @@ pub(super) fn covers(
     // Only a guest's own node knows its default destination.
     let destination =
         if guest.node == this_node { Some(Destination::of(job, defaults)) } else { Destination::named(job) };
-    selects(job, guest)
+    job.kind() == Kind::Backup
+        && selects(job, guest)
         && !matches!(destination, Some(Destination::Storage(name)) if of_storage("", name, &[guest], storages).is_some())
 }
 
@@ -177,6 +182,7 @@ fn of_storage(id: &str, name: &str, selected: &[Guest<'_>], storages: &StorageCo
         }
     };
     Some(blocked(
+        Kind::Backup,
         id,
         &format!("storage '{}' {fault}", excerpt(name)),
         &format!("{remedy}, or give the job another storage"),
@@ -195,7 +201,7 @@ fn of_coverage(id: &str, job: &Job, selected: &[Guest<'_>], unknown: &[u32]) -> 
             return None;
         };
     let (reason, remedy) =
-        (format!("backup job '{id}' {fault}"), format!("correct its {part}, or disable the job"));
+        (format!("{} job '{id}' {fault}", job.kind()), format!("correct its {part}, or disable the job"));
     Some(warning(Reason::BackupJobIncomplete, "", &format!("job:{id}"), reason, &remedy))
 }
 
@@ -215,8 +221,10 @@ fn of_runs(id: &str, job: &Job, selected: &[Guest<'_>], records: &Records) -> Op
     };
     let vmids: Vec<Vmid> = failed.iter().map(|(vmid, ..)| *vmid).collect();
     let verb = if last.result == RunResult::Missed { "was missed" } else { "failed" };
+    let (kind, fault) =
+        (job.kind(), if job.kind() == Kind::Backup { "did not back up" } else { "failed for" });
     let reason = format!(
-        "backup job '{id}' did not back up {}; for guest {vmid}, it {history}, and {verb} on {}: {}",
+        "{kind} job '{id}' {fault} {}; for guest {vmid}, it {history}, and {verb} on {}: {}",
         name_guests(&vmids),
         last.node,
         last.detail
@@ -227,9 +235,14 @@ fn of_runs(id: &str, job: &Job, selected: &[Guest<'_>], records: &Records) -> Op
         None => String::new(),
     };
     // Without `keep-all`, the storage's retention could delete backups that the job keeps.
+    let repeat = match kind {
+        Kind::Backup => format!(
+            "back up each guest on its node, as with 'vzdump {vmid}{option} --prune-backups keep-all=1'"
+        ),
+        Kind::Snapshot => format!("run 'pvesh create /cluster/jobs/snapshot/{id}/run'"),
+    };
     let remedy = format!(
-        "remove the cause, which 'pvesm jobs' shows for each guest; then wait for the next run, or back up each guest on its node, \
-         as with 'vzdump {vmid}{option} --prune-backups keep-all=1'"
+        "remove the cause, which 'pvesm jobs' shows for each guest; then wait for the next run, or {repeat}"
     );
     Some(error(Reason::BackupFailed, "", &format!("job:{id}"), reason, &remedy))
 }
@@ -253,7 +266,7 @@ impl<'a> Destination<'a> {
     }
 
     fn named(job: &'a Job) -> Option<Self> {
-        Self::new(&job.options.storage, &job.options.directory)
+        job.backup().and_then(|options| Self::new(&options.storage, &options.directory))
     }
 
     /// On the node with these defaults.
@@ -284,7 +297,11 @@ async fn record_success(guests: &Guests, request: &BackupRequest) -> Result<(), 
     );
     let defaults = read_defaults(guests).await;
     let mut matching = jobs::parse(&file.content).map_err(Error::JobConfig)?;
-    matching.retain(|one| one.job.as_ref().is_ok_and(|job| Destination::of(job, &defaults) == used));
+    matching.retain(|one| {
+        one.job
+            .as_ref()
+            .is_ok_and(|job| job.kind() == Kind::Backup && Destination::of(job, &defaults) == used)
+    });
     let mut records = Records::default();
     // Repeats only if a scheduler has changed the record meanwhile.
     while let Some(before) = records.read_latest(guests, vmid).await? {

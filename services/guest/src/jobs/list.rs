@@ -1,10 +1,10 @@
-//! `pvesm jobs`: the backup jobs, and the state of each for each guest.
+//! `pvesm jobs`: the backup and snapshot jobs, and the state of each for each guest.
 
 use guest_core::schedule::{Guest, next_after, selects};
 use guestd_registry::rpc::timestamp;
 use jiff::{Timestamp, tz::TimeZone};
 use quorate_formats::jobs::{
-    Definition,
+    Definition, Kind,
     record::{JobState, RunResult},
 };
 use quorate_proto::guest::v1::{
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{error::Error, guests::Guests, ops::backup::plan::read_defaults};
 
-/// The backup jobs of the cluster.
+/// The jobs of the cluster.
 pub(crate) async fn backup_jobs(guests: &Guests) -> Result<ListBackupJobsResponse, Error> {
     let mut records = Records::default();
     records.refresh(guests).await?;
@@ -29,8 +29,12 @@ pub(crate) async fn backup_jobs(guests: &Guests) -> Result<ListBackupJobsRespons
     let not_backed_up = view
         .guests()
         .filter(|guest| !running.iter().any(|job| covers(job, *guest, &storages, (&guests.node, &defaults))));
+    let [jobs, snapshot_jobs] = Kind::ALL.map(|kind| {
+        definitions.iter().filter(|one| one.kind == kind).map(|one| describe(one, &view, &records)).collect()
+    });
     Ok(ListBackupJobsResponse {
-        jobs: definitions.iter().map(|definition| describe(definition, &view, &records)).collect(),
+        jobs,
+        snapshot_jobs,
         not_backed_up: not_backed_up.map(|guest| guest.vmid.get()).collect(),
         digest: view.digest.clone(),
     })
@@ -112,5 +116,8 @@ mod tests {
             configd.put("jobs.cfg", format!("vzdump: a\n\tschedule daily\n\tall 1\n\tstorage {storage}\n"));
             assert_eq!(backup_jobs(&guests).await.unwrap().not_backed_up, expected, "{storage}");
         }
+        configd.put("jobs.cfg", "snapshot: a\n\tschedule daily\n\tall 1\n\tprune-snapshots keep-last=1\n");
+        let listed = backup_jobs(&guests).await.unwrap();
+        assert_eq!((listed.jobs.len(), listed.snapshot_jobs.len(), &listed.not_backed_up[..]), (0, 1, both));
     }
 }

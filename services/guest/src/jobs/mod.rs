@@ -1,10 +1,13 @@
-//! Scheduled backups: the I/O around [`guest_core::schedule`]. A node runs one scheduled backup at a time.
+//! Scheduled backups and snapshots: the I/O around [`guest_core::schedule`].
+//!
+//! A node has one run of each kind at a time, for different guests, so that a long backup does not delay the others' snapshots.
 //!
 //! | file | holds |
 //! |---|---|
 //! | `mod.rs` | the loop |
 //! | `view.rs` | reading the jobs, the guests and their records; writing records |
 //! | `attempt.rs` | one backup |
+//! | `snapshot.rs` | one snapshot, and its pruning |
 //! | `report.rs` | the cluster log and the metrics |
 //! | `findings.rs` | jobs that fail or cannot run, for `pvecm doctor` |
 //! | `list.rs` | `pvesm jobs` |
@@ -19,18 +22,23 @@ pub(crate) mod list;
 pub(crate) mod one_time;
 mod report;
 pub(crate) mod single;
+pub(crate) mod snapshot;
 mod view;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
 
+use futures_util::{FutureExt as _, future::select_all};
 use guest_core::schedule::{Ending, RunId, Scheduler, Update};
 use jiff::{Timestamp, tz::TimeZone};
 use quorate_daemon::telemetry::chain;
-use quorate_formats::paths::{JOBS_CFG, USER_CFG};
+use quorate_formats::{
+    jobs::{Action, Kind},
+    paths::{JOBS_CFG, USER_CFG},
+};
 use quorate_types::Vmid;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -50,11 +58,25 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The pause after a change of a guest, which merges a burst of them into one round.
 const DEBOUNCE: Duration = Duration::from_millis(500);
 
-/// The run that this node has claimed.
+/// A run that this node has claimed.
 enum Active {
     Running(RunId, JoinHandle<Ending>),
     /// Its ending is not recorded yet.
     Ended(RunId, Ending),
+}
+
+impl Active {
+    const fn id(&self) -> &RunId {
+        let (Self::Running(id, _) | Self::Ended(id, _)) = self;
+        id
+    }
+
+    /// Returns when the run ends, and never if it has ended before. Cancel-safe.
+    async fn end(&mut self) {
+        let Self::Running(id, task) = self else { return std::future::pending().await };
+        let ending = task.await.unwrap_or_else(|error| Ending::Failed(format!("internal error: {error}")));
+        *self = Self::Ended(id.clone(), ending);
+    }
 }
 
 struct Driver {
@@ -62,21 +84,21 @@ struct Driver {
     scheduler: Scheduler,
     records: Records,
     reporter: Reporter,
-    active: Option<Active>,
+    active: BTreeMap<Kind, Active>,
     open: attempt::OpenJobs,
     /// The end of an open job, for which the next backup waits.
     closing: Option<JoinHandle<()>>,
     has_jobs: bool,
 }
 
-/// Runs the backup jobs until `ended`. No backup starts after `stopping`.
+/// Runs the jobs until `ended`. No run starts after `stopping`.
 pub(crate) async fn run(guests: Arc<Guests>, stopping: CancellationToken, ended: CancellationToken) {
     let (mut files, mut changes) = (guests.store.watch([JOBS_CFG, USER_CFG]), guests.changes.subscribe());
     let mut driver = Driver {
         scheduler: new_scheduler(&guests),
         records: Records::default(),
         reporter: Reporter::default(),
-        active: None,
+        active: BTreeMap::new(),
         open: attempt::OpenJobs::default(),
         closing: None,
         has_jobs: false,
@@ -100,7 +122,7 @@ pub(crate) async fn run(guests: Arc<Guests>, stopping: CancellationToken, ended:
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = driver.backup_ended() => {}
+                () = driver.run_ended() => {}
                 _ = files.next() => {}
                 () = guest_changed, if has_jobs => {}
             }
@@ -114,7 +136,7 @@ fn new_scheduler(guests: &Guests) -> Scheduler {
 }
 
 impl Driver {
-    /// Brings the records up to date, starts the next backup if `may_start`, and returns the pause until the next round.
+    /// Brings the records up to date, starts the next runs if `may_start`, and returns the pause until the next round.
     async fn round(&mut self, may_start: bool) -> Result<Duration, Error> {
         let guests = self.guests.clone();
         if !guests.store.is_writable().await {
@@ -124,7 +146,7 @@ impl Driver {
         }
         self.records.refresh(&guests).await?;
         // The ending of an active run can bring in a record.
-        let view = if self.records.is_empty() && self.active.is_none() {
+        let view = if self.records.is_empty() && self.active.is_empty() {
             View::read_without_records(&guests).await?
         } else {
             View::read(&guests).await?
@@ -144,13 +166,17 @@ impl Driver {
         self.scheduler.observe(Timestamp::now().as_second(), jobs, &online);
         self.reporter.note_problems(&view, online.first().is_none_or(|first| *first == guests.node));
 
-        let mut is_settled = self.record_ending().await?;
+        let mut is_settled =
+            self.record_ending(Kind::Backup).await? & self.record_ending(Kind::Snapshot).await?;
         is_settled &= self.review(&view).await?;
-        if self.active.is_none() && self.closing.is_none() {
+        if self.is_free(Kind::Backup) {
             self.close_next(&view);
         }
-        if may_start && self.active.is_none() && self.closing.is_none() {
-            is_settled &= self.start_next(&view).await?;
+        // Snapshots come first, because they are short.
+        for kind in [Kind::Snapshot, Kind::Backup] {
+            if may_start && self.is_free(kind) {
+                is_settled &= self.start_next(kind, &view).await?;
+            }
         }
         guests.job_metrics.set(&view, &self.records);
 
@@ -163,39 +189,44 @@ impl Driver {
         Ok(next.map_or(INTERVAL, until).min(if is_settled { INTERVAL } else { RETRY_DELAY }))
     }
 
-    /// Returns when the running backup or hook script ends. Cancel-safe.
-    async fn backup_ended(&mut self) {
-        if let Some(closing) = &mut self.closing {
+    /// Whether a run of this kind may start.
+    fn is_free(&self, kind: Kind) -> bool {
+        !self.active.contains_key(&kind) && (kind == Kind::Snapshot || self.closing.is_none())
+    }
+
+    fn run_of(&self, vmid: Vmid) -> Option<&RunId> {
+        self.active.values().map(Active::id).find(|id| id.vmid == vmid)
+    }
+
+    /// Returns when a run or a hook script ends. Cancel-safe.
+    async fn run_ended(&mut self) {
+        let closed = async {
+            let Some(closing) = &mut self.closing else { return std::future::pending().await };
             let _ = closing.await;
             self.closing = None;
-            return;
-        }
-        let Some(Active::Running(id, task)) = &mut self.active else { return std::future::pending().await };
-        let ending = task.await.unwrap_or_else(|error| Ending::Failed(format!("internal error: {error}")));
-        self.active = Some(Active::Ended(id.clone(), ending));
+        };
+        select_all(self.active.values_mut().map(|run| run.end().boxed()).chain([closed.boxed()])).await;
     }
 
     /// Records the ending of this node's run. Like the next two, it returns `false` if another node has changed a record first.
-    async fn record_ending(&mut self) -> Result<bool, Error> {
-        let Some(Active::Ended(id, ending)) = &self.active else { return Ok(true) };
+    async fn record_ending(&mut self, kind: Kind) -> Result<bool, Error> {
+        let Some(Active::Ended(id, ending)) = self.active.get(&kind) else { return Ok(true) };
         let (id, ending) = (id.clone(), ending.clone());
         // A claim whose outcome is unknown may not have reached the replica yet.
         if let Some(record) = self.records.read_latest(&self.guests, id.vmid).await? {
             let update = self.scheduler.finish(&record, &id, ending, Timestamp::now().as_second());
-            if !self.commit(id.vmid, update).await? {
+            if !self.commit(id.vmid, update, |_| kind).await? {
                 return Ok(false);
             }
         }
-        self.active = None;
+        self.active.remove(&kind);
         Ok(true)
     }
 
     async fn review(&mut self, view: &View) -> Result<bool, Error> {
-        let active = self.active.as_ref().map(|(Active::Running(id, _) | Active::Ended(id, _))| id);
-        let reviewed = self
-            .records
-            .of(view)
-            .filter_map(|(guest, record)| Some((guest.vmid, self.scheduler.review(guest, record, active)?)));
+        let reviewed = self.records.of(view).filter_map(|(guest, record)| {
+            Some((guest.vmid, self.scheduler.review(guest, record, self.run_of(guest.vmid))?))
+        });
         let destroyed = self
             .records
             .orphans(view)
@@ -203,7 +234,7 @@ impl Driver {
         let updates: Vec<(Vmid, Update)> = reviewed.chain(destroyed).collect();
         let mut is_settled = true;
         for (vmid, update) in updates {
-            is_settled &= self.commit(vmid, update).await?;
+            is_settled &= self.commit(vmid, update, |job| view.kind_of(job)).await?;
         }
         Ok(is_settled)
     }
@@ -220,8 +251,9 @@ impl Driver {
             over.map(|((job, _), plan)| tokio::spawn(attempt::close(self.guests.clone(), job, plan)));
     }
 
-    async fn start_next(&mut self, view: &View) -> Result<bool, Error> {
-        let Some(id) = self.scheduler.next_run(self.records.of(view)) else { return Ok(true) };
+    async fn start_next(&mut self, kind: Kind, view: &View) -> Result<bool, Error> {
+        let idle = self.records.of(view).filter(|(guest, _)| self.run_of(guest.vmid).is_none());
+        let Some(id) = self.scheduler.next_run(kind, idle) else { return Ok(true) };
         let job = view.definitions.iter().flatten().find(|job| job.id == id.job);
         let (Some(job), Some(record)) = (job, self.records.get(id.vmid)) else {
             return Ok(true);
@@ -229,24 +261,35 @@ impl Driver {
         let (settings, claimed) = (job.settings.clone(), self.scheduler.claim(record, &id));
         match self.records.write(&self.guests, id.vmid, claimed).await {
             Ok(true) => {
-                tracing::info!(job = id.job, vmid = id.vmid.get(), "starting a scheduled backup");
-                let attempt = attempt::run(self.guests.clone(), id.clone(), settings, self.open.clone());
-                self.active = Some(Active::Running(id, tokio::spawn(attempt)));
+                tracing::info!(job = id.job, vmid = id.vmid.get(), "starting a scheduled {kind}");
+                let guests = self.guests.clone();
+                let task = match job.job.as_ref().map(|job| &job.action) {
+                    Ok(Action::Snapshot(options)) => {
+                        tokio::spawn(snapshot::run(guests, id.clone(), *options))
+                    }
+                    _ => tokio::spawn(attempt::run(guests, id.clone(), settings, self.open.clone())),
+                };
+                self.active.insert(kind, Active::Running(id, task));
                 Ok(true)
             }
             Ok(false) => Ok(false),
             Err(error) => {
                 // The claim may have been committed all the same; this puts the run back into the queue.
-                self.active = Some(Active::Ended(id, Ending::Blocked(chain(&error))));
+                self.active.insert(kind, Active::Ended(id, Ending::Blocked(chain(&error))));
                 Err(error)
             }
         }
     }
 
-    async fn commit(&mut self, vmid: Vmid, update: Update) -> Result<bool, Error> {
+    async fn commit(
+        &mut self,
+        vmid: Vmid,
+        update: Update,
+        kind_of: impl Fn(&str) -> Kind,
+    ) -> Result<bool, Error> {
         let is_written = self.records.write(&self.guests, vmid, update.record).await?;
         if is_written {
-            self.reporter.note_outcomes(&self.guests.job_metrics, vmid, update.reports);
+            self.reporter.note_outcomes(&self.guests.job_metrics, vmid, update.reports, kind_of);
         }
         Ok(is_written)
     }

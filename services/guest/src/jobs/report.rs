@@ -1,4 +1,4 @@
-//! What operators see of the backup jobs: the cluster log and the metrics.
+//! What operators see of the jobs: the cluster log, and the metrics of backups.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,6 +10,7 @@ use jiff::{Timestamp, tz::TimeZone};
 use quorate_client::Priority;
 use quorate_formats::{
     jobs::{
+        Kind,
         record::{Outcome, RunResult},
         unknown_key,
     },
@@ -40,10 +41,13 @@ pub(super) struct Reporter {
 impl JobMetrics {
     /// Updates the gauges. A file that cannot be parsed counts as one invalid job.
     pub(super) fn set(&self, view: &View, records: &Records) {
-        let enabled = view.definitions.iter().flatten().filter(|definition| definition.is_enabled);
+        let enabled =
+            view.definitions.iter().flatten().filter(|one| one.is_enabled && one.kind == Kind::Backup);
         let (valid, invalid): (Vec<_>, Vec<_>) = enabled.partition(|definition| definition.job.is_ok());
-        let states = records.of(view).flat_map(|(_, record)| record.jobs.values());
-        let results: Vec<RunResult> = states.filter_map(|state| Some(state.last.as_ref()?.result)).collect();
+        let states = records.of(view).flat_map(|(_, record)| &record.jobs);
+        let states = states.filter(|(id, _)| view.kind_of(id) == Kind::Backup);
+        let results: Vec<RunResult> =
+            states.filter_map(|(_, state)| Some(state.last.as_ref()?.result)).collect();
         self.set_counts(valid.len(), invalid.len() + usize::from(view.definitions.is_err()), &results);
     }
 
@@ -60,9 +64,11 @@ impl Reporter {
         metrics: &JobMetrics,
         vmid: Vmid,
         reports: Vec<(String, Outcome)>,
+        kind_of: impl Fn(&str) -> Kind,
     ) {
         for (job, Outcome { event, result, node, detail }) in reports {
-            metrics.runs.get_or_create(&[("result", result.as_str())]).inc();
+            let kind = kind_of(&job);
+            metrics.runs.get_or_create(&[("result", result.as_str())]).inc_by((kind == Kind::Backup).into());
             let verb = match result {
                 RunResult::Succeeded => continue,
                 RunResult::Failed => "failed",
@@ -71,7 +77,7 @@ impl Reporter {
             let time =
                 Timestamp::from_second(event).unwrap_or_default().to_zoned_datetime(TimeZone::system());
             let before = format!(
-                "backup job '{}': the run of {} {verb}",
+                "{kind} job '{}': the run of {} {verb}",
                 excerpt(&job),
                 time.strftime("%Y-%m-%d %H:%M:%S")
             );
@@ -86,18 +92,18 @@ impl Reporter {
             view.definitions.as_ref().err().map(|error| format!("no backup job runs: jobs.cfg: {error}")),
         );
         for definition in view.definitions.iter().flatten().filter(|definition| definition.is_enabled) {
-            let id = excerpt(&definition.id);
-            problems.extend(unknown_key(&definition.settings).map(|key| {
+            let (id, kind) = (excerpt(&definition.id), definition.kind);
+            problems.extend(unknown_key(&definition.settings).filter(|_| kind == Kind::Backup).map(|key| {
                 format!(
                     "backup job '{id}' prunes nothing: its key '{}' is unknown; correct or remove it",
                     excerpt(key)
                 )
             }));
             problems.extend(match definition.job.as_ref().map(|job| view.unknown_vmids(job)) {
-                Err(reason) => Some(format!("backup job '{id}' does not run: {reason}")),
+                Err(reason) => Some(format!("{kind} job '{id}' does not run: {reason}")),
                 Ok(vmids) if vmids.is_empty() => None,
                 Ok(vmids) => {
-                    Some(format!("backup job '{id}' skips {}: there is no such guest", name_guests(&vmids)))
+                    Some(format!("{kind} job '{id}' skips {}: there is no such guest", name_guests(&vmids)))
                 }
             });
         }

@@ -6,7 +6,7 @@ use guest_core::schedule::{self, Guest, Jobs};
 use quorate_client::File;
 use quorate_formats::{
     jobs::{
-        self, Definition, Job, Selection,
+        self, Definition, Job, Kind, Selection,
         record::{DIRECTORY, Record},
     },
     paths::{JOBS_CFG, USER_CFG},
@@ -85,6 +85,11 @@ impl View {
         };
         let enabled = definitions.iter().filter(|definition| definition.is_enabled);
         enabled.map(|definition| (definition.id.clone(), definition.job.clone().ok())).collect()
+    }
+
+    /// The kind of a job. One that no longer exists counts as a backup job.
+    pub(super) fn kind_of(&self, id: &str) -> Kind {
+        self.definitions.iter().flatten().find(|one| one.id == id).map_or(Kind::Backup, |one| one.kind)
     }
 
     /// All guests, by VMID.

@@ -11,7 +11,7 @@
 //! password_join = false              # default: true, a node may join with this host's root password
 //! guest_memory_mib = 245760          # default: the RAM minus a reserve for the host
 //! watchdog = "none"                  # default: "auto" on a host, "none" in a container or below --root
-//! update_command = "apt-get -y upgrade" # default: none; see `UpdateConfig` for related keys
+//! update_command = "apt-get -y upgrade" # default: apt; see `UpdateConfig` for related keys
 //! ```
 //!
 //! A missing file means all defaults. Every error is reported at once, with file, key and value.

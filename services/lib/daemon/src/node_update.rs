@@ -20,7 +20,7 @@ pub enum UpdateReboot {
 /// How a rolling update treats this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpdateConfig {
-    /// `update_command`: a shell command. Default: none, the node cannot be updated.
+    /// `update_command`: a shell command. Default: apt, but only if the node's root is `/`.
     pub command: Option<String>,
     /// `update_timeout`: the command's time limit. Default: one hour.
     pub timeout: Duration,

@@ -61,6 +61,8 @@ pub enum FileError {
 impl Format {
     /// Version 1, the format of the first release.
     pub const V1: Self = Self { version: 1 };
+    /// Version 2 of a file.
+    pub const V2: Self = Self { version: 2 };
 
     /// Checks the version of a file's content. Damaged content passes: parsing reports it.
     ///

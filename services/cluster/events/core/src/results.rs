@@ -1,11 +1,14 @@
-//! The results of one node's backups and rolling updates.
+//! The results of one node's backups, snapshot jobs and rolling updates.
 //!
 //! Source: vzdump(1), for `mailto`, `mailnotification` and `notification-mode`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_formats::{
-    jobs::record::{Outcome, Record, RunResult},
+    jobs::{
+        Kind,
+        record::{Outcome, Record, RunResult},
+    },
     syntax::text,
 };
 
@@ -141,7 +144,7 @@ pub fn of_jobs(
     node: &str,
     records: &BTreeMap<u32, Record>,
     own_guests: &BTreeSet<u32>,
-    jobs: &BTreeMap<String, Settings>,
+    jobs: &BTreeMap<String, (Kind, Settings)>,
     reported: &BTreeSet<String>,
 ) -> Vec<Report> {
     let mut groups: BTreeMap<_, Vec<Run<'_>>> = BTreeMap::new();
@@ -164,14 +167,16 @@ pub fn of_jobs(
             format!("guest {vmid} {}: {}", outcome.result.as_str(), outcome.detail)
         };
         let body = ended.iter().map(line).collect::<Vec<_>>().join("\n");
+        let (kind, mut settings) = jobs.get(job).cloned().unwrap_or((Kind::Backup, Settings::new()));
+        // Snapshots are frequent, so their successes are reported only on request.
+        if kind == Kind::Snapshot && settings.get("mailnotification").is_none_or(|when| when != "always") {
+            settings.insert("only-failure".to_owned(), "1".to_owned());
+        }
+        let noun = if kind == Kind::Snapshot { "Snapshot" } else { "Backup" };
         let message =
-            Message::new("vzdump", severity, format!("Backup job '{job}' on {node} {result}"), body);
+            Message::new(kind.section(), severity, format!("{noun} job '{job}' on {node} {result}"), body);
         let covers = ended.into_iter().map(|run| run.key).collect();
-        reports.push(Report::new(
-            covers,
-            message.with("job-id", [job]),
-            jobs.get(job).unwrap_or(&Settings::new()),
-        ));
+        reports.push(Report::new(covers, message.with("job-id", [job]), &settings));
     }
     reports
 }

@@ -11,7 +11,7 @@ use std::{
 use quorate_daemon::NodeConfig;
 use quorate_program::{Error, Program};
 
-use super::{Jobs, Kind, POLL, invalid_config};
+use super::{Jobs, Kind, POLL, invalid_config, package};
 
 /// How long a job waits for the lock, which clusterd takes briefly to test it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ const KEPT: usize = 20;
 
 impl Jobs {
     /// Takes the lock, claims the job, runs its command and records the result.
-    pub(super) fn run(&self, id: &str, kind: Kind) -> io::Result<()> {
+    pub(super) fn run(&self, id: &str, kind: Kind, package: Option<&str>) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
         let lock = File::create(self.directory.join("lock"))?;
         let is_locked = poll(LOCK_TIMEOUT, || Ok(lock.try_lock().ok()))?.is_some();
@@ -32,7 +32,7 @@ impl Jobs {
                 .finish(id, Some("could not be started: an earlier command is still running".to_owned()));
         }
         self.prune(id);
-        let failure = match self.execute(kind, log) {
+        let failure = match self.execute(kind, package, log) {
             Ok(status) if status.success() => None,
             Ok(status) => match status.code() {
                 Some(code) => Some(format!("exited with status {code}")),
@@ -45,13 +45,20 @@ impl Jobs {
         self.finish(id, failure)
     }
 
-    fn execute(&self, kind: Kind, log: File) -> Result<ExitStatus, String> {
+    fn execute(&self, kind: Kind, package: Option<&str>, log: File) -> Result<ExitStatus, String> {
         let not_started = |cause: String| format!("could not be started: {cause}");
         let config = NodeConfig::load(&self.root).map_err(|error| not_started(invalid_config(&error)))?;
         let text = kind.command(&self.root, &config.update);
         let text =
             text.ok_or_else(|| format!("is missing: its node.toml has no '{}_command'", kind.word()))?;
+        let path = package.map(|sha256| self.packages.verified(sha256)).transpose();
+        let path = path.map_err(|error| not_started(format!("cannot use the package: {error}")))?;
+        // node.toml may have changed since the plan.
+        if let Some(obstacle) = package.and_then(|_| package::command_obstacle(config.name.as_str(), &text)) {
+            return Err(not_started(obstacle));
+        }
         let mut command = Command::new("/bin/sh");
+        command.env(package::VARIABLE, path.unwrap_or_default());
         command.arg("-c").arg(text).current_dir(self.root.as_path());
         command.env("QUORATE_ROOT", self.root.as_path()).env("QUORATE_NODE", config.name.as_str());
         let program = Program::in_callers_locale(command).in_own_group_with(KILL_DELAY).log_to(log);

@@ -61,10 +61,21 @@ pub struct Local {
     pub resyncing: Vec<String>,
     /// Those of them that run on it, and so have their only current copy there.
     pub only_copies: Vec<String>,
+    /// Its copy of the update's package, until that is complete.
+    pub transfer: Option<Transfer>,
     /// The job with the ID [`Record::job`](crate::Record::job).
     pub job: Job,
     /// That job's output from [`Record::output_offset`](crate::Record::output_offset) on. Read it after `job`.
     pub output: Output,
+}
+
+/// An incomplete copy of a package.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Transfer {
+    /// The bytes so far.
+    pub received: u64,
+    /// Why the last attempt has failed, if it has.
+    pub failure: Option<String>,
 }
 
 /// The maintenance mode of a node.

@@ -20,8 +20,8 @@ mod facts;
 mod record;
 mod updater;
 
-pub use facts::{Facts, Job, Local, Maintenance, Member, OFFLINE, Output, Report};
+pub use facts::{Facts, Job, Local, Maintenance, Member, OFFLINE, Output, Report, Transfer};
 pub use record::{
-    Guests, Line, LineKind, Node, Options, PATH, Reboot, Record, Rejected, Request, State, Step,
+    Guests, Line, LineKind, Node, Options, PATH, Package, Reboot, Record, Rejected, Request, State, Step,
 };
 pub use updater::{Action, JobKind, Updater};

@@ -41,6 +41,25 @@ pub struct Options {
     pub shutdown_unplaced: bool,
 }
 
+/// A package file that the nodes install.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Package {
+    /// Its file name; only displayed.
+    pub name: String,
+    /// Its SHA-256 checksum, which identifies it.
+    pub sha256: String,
+    /// Its size in bytes.
+    pub size: u64,
+}
+
+impl Package {
+    /// Whether a text is a SHA-256 checksum in lowercase hex, and so safe as a file name.
+    #[must_use]
+    pub fn is_checksum(text: &str) -> bool {
+        text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    }
+}
+
 /// State of an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -141,6 +160,9 @@ pub struct Record {
     pub task: String,
     /// Its parameters.
     pub options: Options,
+    /// The package to install. A record with one has format 2, because release 0.2.1 would update its node without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub package: Option<Package>,
     /// Its state.
     pub state: State,
     /// The nodes, in order.
@@ -186,6 +208,7 @@ impl Record {
             started: 0,
             task: String::new(),
             options,
+            package: None,
             state: State::Running,
             nodes: nodes.iter().map(node).collect(),
             round: 0,
@@ -204,15 +227,24 @@ impl Record {
         record
     }
 
+    /// The same update, which installs a package.
+    #[must_use]
+    pub fn with_package(mut self, package: Package) -> Self {
+        self.info(&format!("installing {}, SHA-256 {}", package.name, package.sha256));
+        Self { package: Some(package), ..self }
+    }
+
     /// Parses the stored form.
     ///
     /// # Errors
     /// If it is damaged or from a newer release.
     pub fn parse(content: &[u8]) -> Result<Self, quorate_state::Error> {
-        let record: Self = Format::V1.parse(PATH, content)?;
+        let record: Self = Format::V2.parse(PATH, content)?;
         let in_turn = record.nodes.iter().filter(|node| node.is_in_turn()).count();
         let fault = if record.id.is_empty() || !record.id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             "invalid id"
+        } else if record.package.as_ref().is_some_and(|package| !Package::is_checksum(&package.sha256)) {
+            "invalid checksum"
         } else if in_turn > 1 || (in_turn == 0 && !record.state.is_final()) {
             "expected exactly one node in progress"
         } else {
@@ -224,7 +256,8 @@ impl Record {
     /// The stored form.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        serde_json::to_vec(&Format::V1.marked(self)).unwrap_or_default()
+        let format = if self.package.is_some() { Format::V2 } else { Format::V1 };
+        serde_json::to_vec(&format.marked(self)).unwrap_or_default()
     }
 
     /// The node whose turn it is.

@@ -67,6 +67,7 @@ enum Wait {
     Boot,
     Command,
     Guests(usize),
+    Package(u64),
     Replicas(usize),
 }
 
@@ -137,7 +138,7 @@ impl Updater {
         let node_timeout = Duration::from_secs(next.options.node_timeout);
         let timeout = match wait {
             Wait::Check => node_timeout.min(CHECK_TIMEOUT),
-            Wait::Node | Wait::Boot => node_timeout,
+            Wait::Node | Wait::Boot | Wait::Package(_) => node_timeout,
             Wait::Command => node_timeout.saturating_add(COMMAND_GRACE),
             Wait::Guests(_) | Wait::Replicas(_) => node_timeout.max(MOVE_TIMEOUT),
         };
@@ -286,6 +287,9 @@ fn check(next: &mut Record, node: &Node, facts: &Facts) -> Next {
     if !obstacles.is_empty() {
         return Next::Wait(Wait::Check, obstacles.join("; "));
     }
+    if let Some(wait) = wait_for_package(facts) {
+        return wait;
+    }
     if let Some(wait) = wait_for_replicas(next, &facts.local.resyncing) {
         return wait;
     }
@@ -304,6 +308,13 @@ fn wait_for_replicas(record: &Record, replicas: &[String]) -> Option<Next> {
         "the replica of {first} is not current{more}; see 'pvesr status --all', or disable its job to continue without it"
     );
     Some(Next::Wait(Wait::Replicas(others.len()), what))
+}
+
+/// The timeout restarts with every part that arrives, so a slow link does not fail the update.
+fn wait_for_package(facts: &Facts) -> Option<Next> {
+    let transfer = facts.local.transfer.as_ref()?;
+    let what = transfer.failure.clone().unwrap_or_else(|| "the package is being copied".to_owned());
+    Some(Next::Wait(Wait::Package(transfer.received), what))
 }
 
 /// The steps `Command` and `Reboot`.
@@ -362,6 +373,10 @@ fn launch(next: &mut Record, node: &Node, facts: &Facts) -> Next {
         _ => {
             // A VM that was left on the node may have lost its replica since the check.
             if let Some(wait) = wait_for_replicas(next, &facts.local.only_copies) {
+                return wait;
+            }
+            // A copy that was damaged since the check is fetched again.
+            if let Some(wait) = wait_for_package(facts).filter(|_| node.step == Step::Command) {
                 return wait;
             }
             // Its own daemons may need the reboot to work again.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use proptest::prelude::*;
 use update_core::{
     Action, Facts, Job, JobKind, LineKind, Local, Maintenance, Member, Options, Output, Reboot, Record,
-    Rejected, Report, Request, State, Step, Updater,
+    Rejected, Report, Request, State, Step, Transfer, Updater,
 };
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -366,12 +366,39 @@ fn version_1_is_read_and_written_and_a_newer_or_damaged_record_is_rejected() {
     assert_eq!(record.job().as_deref(), Some("5f0c1f0e7d534d0b-10"));
     assert_eq!(record.to_bytes(), FIXTURE.trim_end().as_bytes());
     let changed = |old, new| Record::parse(FIXTURE.replace(old, new).as_bytes());
-    assert!(matches!(changed("version\":1", "version\":2"), Err(quorate_state::Error::Newer(_))));
+    assert!(matches!(changed("version\":1", "version\":3"), Err(quorate_state::Error::Newer(_))));
     for (old, new) in
         [("5f0c", "../"), ("pending", "drain"), ("\"step\":\"reboot", "\"step\":\"done"), ("{", "")]
     {
         assert!(matches!(changed(old, new), Err(quorate_state::Error::Invalid(_))), "{new}");
     }
+}
+
+#[test]
+fn a_record_with_a_package_has_version_2_and_a_valid_checksum() {
+    let fixture = include_str!("data/update-v2.json").trim_end();
+    let record = Record::parse(fixture.as_bytes()).expect("valid");
+    assert!(record.package.is_some() && record.to_bytes() == fixture.as_bytes());
+    assert!(Record::parse(fixture.replacen("0123456789", "../../../a", 1).as_bytes()).is_err());
+}
+
+#[test]
+fn a_node_is_not_drained_before_it_has_the_package_and_only_a_stalled_copy_fails() {
+    let mut cluster = Cluster::new();
+    for received in 0..3 * OPTIONS.node_timeout {
+        cluster.host("a").local.transfer = Some(Transfer { received, failure: None });
+        cluster.tick();
+    }
+    assert_eq!((cluster.record.state, cluster.record.nodes[0].step), (State::Running, Step::Check));
+    cluster.host("a").local.transfer = Some(Transfer { received: 1, failure: Some("disk full".to_owned()) });
+    assert_eq!(cluster.settle(), State::Failed);
+    assert!(
+        cluster.record.failure.contains("disk full")
+            && cluster.host("a").local.maintenance == Maintenance::Off
+    );
+    cluster.host("a").local.transfer = None;
+    cluster.request(Request::Resume);
+    assert_eq!(cluster.settle(), State::Succeeded);
 }
 
 proptest! {

@@ -1,4 +1,4 @@
-// Creating and editing a backup job.
+// Creating and editing a backup or snapshot job.
 import { useState } from "preact/hooks";
 
 import { type BackupJob, BackupJobService } from "../../gen/quorate/guest/v1/job_pb.js";
@@ -24,7 +24,16 @@ import {
   toast,
   useForm,
 } from "../ui/index.js";
-import { type JobValues, PERIODS, type Settings, changedEntries, policyOf, settingsOf, valuesOf } from "./settings.js";
+import {
+  type JobValues,
+  type Kind,
+  PERIODS,
+  type Settings,
+  changedEntries,
+  policyOf,
+  settingsOf,
+  valuesOf,
+} from "./settings.js";
 
 const SCHEDULES = ["2:30", "21:00", "mon..fri 21:00", "sun 01:00", "sat *-1..7 15:00", "*/6:00", "hourly", "monthly"];
 const SELECTIONS = [
@@ -32,11 +41,15 @@ const SELECTIONS = [
   { value: "vmid", label: "Selected guests" },
   { value: "pool", label: "The guests of a pool" },
 ];
-const RETENTIONS = [
-  { value: "counts", label: "Keep a number of backups per guest" },
-  { value: "storage", label: "Use the storage's policy" },
-  { value: "all", label: "Keep all backups" },
+const retentions = (kind: Kind) => [
+  { value: "counts", label: `Keep a number of ${kind}s per guest` },
+  ...(kind === "backup" ? [{ value: "storage", label: "Use the storage's policy" }] : []),
+  { value: "all", label: `Keep all ${kind}s` },
 ];
+const PRUNED = {
+  backup: "Each run deletes the guest's other unprotected backups on this storage, manual ones too.",
+  snapshot: "Each run deletes only snapshots that this job has taken.",
+};
 const NOTIFICATION_MODES = [
   { value: "auto", label: "Mail if set, else matchers" },
   { value: "legacy-sendmail", label: "Mail only" },
@@ -51,6 +64,7 @@ const NEW_JOB: Settings = {
   compress: "zstd",
   "notes-template": "{{guestname}}",
 };
+const NEW_SNAPSHOT_JOB: Settings = { schedule: "hourly", "prune-snapshots": "keep-last=6,keep-daily=3" };
 const COLUMNS: Column<GuestResource>[] = [
   { title: "Guest", cell: guestLabel, sort: ({ vmid }) => vmid },
   { title: "Type", cell: guestKind, sort: guestKind, width: 110, optional: true },
@@ -103,27 +117,41 @@ function GuestPicker({
   );
 }
 
+/** Stores settings of a job, and returns the warnings. */
+export async function setJob(
+  kind: Kind,
+  request: { id: string; entries: { key: string; value: string }[]; add?: boolean; digest?: string },
+): Promise<string[]> {
+  if (kind === "backup") return (await client(BackupJobService).setBackupJob(request)).warnings;
+  await client(BackupJobService).setSnapshotJob(request);
+  return [];
+}
+
 /** Applies the user's changes to the job as it is now, and returns the warnings. */
 async function updateJob(seen: BackupJob, values: JobValues): Promise<string[]> {
-  const { jobs, digest } = await client(BackupJobService).listBackupJobs({});
-  const current = settingsOfJob(existing(jobs.find(({ id }) => id === seen.id)));
-  const entries = changedEntries(current, rebased(valuesOf(settingsOfJob(seen)), values, valuesOf(current)));
-  return (await client(BackupJobService).setBackupJob({ id: seen.id, entries, digest })).warnings;
+  const { kind } = values;
+  const { jobs, snapshotJobs, digest } = await client(BackupJobService).listBackupJobs({});
+  const current = settingsOfJob(existing((kind === "backup" ? jobs : snapshotJobs).find(({ id }) => id === seen.id)));
+  const merged = rebased(valuesOf(settingsOfJob(seen), kind), values, valuesOf(current, kind));
+  return setJob(kind, { id: seen.id, entries: changedEntries(current, merged), digest });
 }
 
 /** Creates a job, and returns the warnings. Every attempt of a dialog has the same `generatedId`, so a retry adds none. */
 async function addJob(values: JobValues & { id: string }, generatedId: string): Promise<string[]> {
   const entries = Object.entries(settingsOf(values)).flatMap(([key, value]) => (value ? [{ key, value }] : []));
   try {
-    return (await client(BackupJobService).setBackupJob({ id: values.id || generatedId, entries, add: true })).warnings;
+    return await setJob(values.kind, { id: values.id || generatedId, entries, add: true });
   } catch (error) {
     if (values.id || reasonOf(error) !== "JOB_EXISTS") throw error;
     return [`the earlier attempt has already created job ${generatedId}`];
   }
 }
 
+type JobDialogProps = { kind: Kind; job?: BackupJob; saved: () => void; close: () => void };
+
 /** Edits `job`, or creates one. */
-export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () => void; close: () => void }) {
+export function JobDialog({ kind, job, saved, close }: JobDialogProps) {
+  const isBackup = kind === "backup";
   const usable = storages.value
     .filter(({ name, content }) => content.includes("backup") && can(`/storage/${name}`, "Datastore.Allocate"))
     .sort((a, b) => Number(b.shared) - Number(a.shared));
@@ -135,14 +163,22 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
       ]),
     ).values(),
   ];
-  const stored = job ? settingsOfJob(job) : { ...NEW_JOB, storage: targets[0]?.value ?? "" };
-  const initial: JobValues & { id: string } = { ...valuesOf(stored), id: job?.id ?? "" };
+  const stored = job
+    ? settingsOfJob(job)
+    : isBackup
+      ? { ...NEW_JOB, storage: targets[0]?.value ?? "" }
+      : NEW_SNAPSHOT_JOB;
+  const initial: JobValues & { id: string } = { ...valuesOf(stored, kind), id: job?.id ?? "" };
   const [generatedId] = useState(() => `backup-${crypto.randomUUID().slice(0, 13)}`);
   const form = useForm({
     initial,
-    draft: job ? undefined : "backup-job",
+    draft: job ? undefined : `${kind}-job`,
     validate: (values) => ({
-      id: !job && !/^[\w-]{0,128}$/.test(values.id) && "Use letters, digits, '-' and '_'.",
+      id:
+        !job &&
+        (isBackup
+          ? !/^[\w-]{0,128}$/.test(values.id) && "Use letters, digits, '-' and '_'."
+          : !/^[a-z][\w-]{0,23}$/i.test(values.id) && "Use a letter, then up to 23 letters, digits, '-' and '_'."),
       selection: values.selection === "vmid" && !values.vmids.length && "Select at least one guest below.",
       retention: values.retention === "counts" && !policyOf(values) && "Enter at least one number.",
     }),
@@ -175,14 +211,24 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
   );
   return (
     <FormDialog
-      title={job ? `Edit backup job ${job.id}` : "Create backup job"}
+      title={job ? `Edit ${kind} job ${job.id}` : `Create ${kind} job`}
       form={form}
       close={close}
       action={job ? "Save" : "Create"}
       wide
     >
       <FieldRow>
-        {!job && <TextField form={form} name="id" label="Name" placeholder="Generated if empty" autoFocus />}
+        {!job && (
+          <TextField
+            form={form}
+            name="id"
+            label="Name"
+            placeholder={isBackup ? "Generated if empty" : undefined}
+            hint={isBackup ? undefined : "The names of its snapshots begin with it."}
+            required={!isBackup}
+            autoFocus
+          />
+        )}
         <TextField
           form={form}
           name="schedule"
@@ -191,18 +237,25 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
           hint='Such as "2:30" (daily) or "mon..fri 21:00", in node time'
           required
         />
-        <SelectField
-          form={form}
-          name="storage"
-          label="Storage"
-          options={targets}
-          required
-          hint={targets.length ? undefined : "No storage that you manage accepts backups."}
-        />
+        {isBackup && (
+          <SelectField
+            form={form}
+            name="storage"
+            label="Storage"
+            options={targets}
+            required
+            hint={targets.length ? undefined : "No storage that you manage accepts backups."}
+          />
+        )}
       </FieldRow>
       <FieldGroup title="Guests">
         <FieldRow>
-          <SelectField form={form} name="selection" label="Back up" options={SELECTIONS} />
+          <SelectField
+            form={form}
+            name="selection"
+            label={isBackup ? "Back up" : "Take snapshots of"}
+            options={SELECTIONS}
+          />
           {selection === "pool" && (
             <SelectField form={form} name="pool" label="Pool" options={named(pools.value, "Select a pool")} required />
           )}
@@ -216,13 +269,9 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
         <SelectField
           form={form}
           name="retention"
-          label="After each backup"
-          options={RETENTIONS}
-          hint={
-            retention === "counts"
-              ? "Each run deletes the guest's other unprotected backups on this storage, manual ones too."
-              : undefined
-          }
+          label={`After each ${kind}`}
+          options={retentions(kind)}
+          hint={retention === "counts" ? PRUNED[kind] : undefined}
         />
         {retention === "counts" && (
           <div class="job-counts">
@@ -254,34 +303,38 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
           <SelectField
             form={form}
             name="mailWhen"
-            label="Send mail"
+            label={isBackup ? "Send mail" : "Notify"}
             options={MAIL_WHEN}
-            disabled={!mails || !form.values.mailto}
+            disabled={isBackup && (!mails || !form.values.mailto)}
           />
         </FieldRow>
       </FieldGroup>
       <Advanced>
+        {isBackup && (
+          <FieldRow>
+            <SelectField form={form} name="mode" label="Mode" options={MODES} />
+            <SelectField form={form} name="compress" label="Compression" options={COMPRESSIONS} />
+            <TextField
+              form={form}
+              name="bwlimit"
+              label="Bandwidth limit"
+              type="number"
+              min={0}
+              max={4294967295}
+              unit="KiB/s"
+              placeholder="None"
+            />
+          </FieldRow>
+        )}
         <FieldRow>
-          <SelectField form={form} name="mode" label="Mode" options={MODES} />
-          <SelectField form={form} name="compress" label="Compression" options={COMPRESSIONS} />
-          <TextField
-            form={form}
-            name="bwlimit"
-            label="Bandwidth limit"
-            type="number"
-            min={0}
-            max={4294967295}
-            unit="KiB/s"
-            placeholder="None"
-          />
-        </FieldRow>
-        <FieldRow>
-          <TextField
-            form={form}
-            name="notes"
-            label="Notes of the backups"
-            hint="{{guestname}}, {{vmid}}, {{node}} and {{cluster}} are replaced."
-          />
+          {isBackup && (
+            <TextField
+              form={form}
+              name="notes"
+              label="Notes of the backups"
+              hint="{{guestname}}, {{vmid}}, {{node}} and {{cluster}} are replaced."
+            />
+          )}
           <TextField form={form} name="comment" label="Comment" />
         </FieldRow>
         <CheckField
@@ -289,7 +342,11 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
           name="repeatMissed"
           label="Make up for a run that was missed while the node was offline"
         />
-        <CheckField form={form} name="protected" label="Protect the backups from pruning and deletion" />
+        {isBackup ? (
+          <CheckField form={form} name="protected" label="Protect the backups from pruning and deletion" />
+        ) : (
+          <CheckField form={form} name="withMemory" label="Include the memory of running VMs" />
+        )}
       </Advanced>
       <CheckField form={form} name="enabled" label="Enabled" />
     </FormDialog>

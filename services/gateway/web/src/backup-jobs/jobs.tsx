@@ -1,4 +1,4 @@
-// The backup jobs of the cluster.
+// The backup and snapshot jobs of the cluster.
 import {
   type BackupJob,
   type BackupJobGuest,
@@ -29,13 +29,14 @@ import {
   count,
   millis,
   openDialog,
+  toast,
   useQuery,
   when,
 } from "../ui/index.js";
-import { JobDialog, settingsOfJob } from "./job-dialog.js";
+import { JobDialog, setJob, settingsOfJob } from "./job-dialog.js";
 import "./jobs.css";
 import { runNow } from "./run-now.js";
-import { policyOf, scopeOf, valuesOf } from "./settings.js";
+import { type Kind, policyOf, scopeOf, valuesOf } from "./settings.js";
 
 const RUNS: Record<Run, [Tone, string]> = {
   [Run.UNSPECIFIED]: ["off", "Not run yet"],
@@ -44,6 +45,18 @@ const RUNS: Record<Run, [Tone, string]> = {
   [Run.SUCCEEDED]: ["good", "Succeeded"],
   [Run.FAILED]: ["bad", "Failed"],
   [Run.MISSED]: ["warn", "Missed"],
+};
+const TEXTS = {
+  backup: {
+    title: "Backup jobs",
+    create: "Create job",
+    purpose: "A job backs up guests on a schedule, and prunes their old backups.",
+  },
+  snapshot: {
+    title: "Snapshot jobs",
+    create: "Create snapshot job",
+    purpose: "A job takes snapshots on a schedule, and prunes its old ones. Snapshots replace no backup.",
+  },
 };
 /** Past this many guests, rows are one line high and only the visible ones are rendered. */
 const WRAPPED_MAX = 200;
@@ -81,16 +94,18 @@ function scope(job: BackupJob): string {
   return `${scopeOf(valuesOf(settingsOfJob(job)))}: ${count(job.guests.length, "guest")}`;
 }
 
-function retention(job: BackupJob): string {
-  const policy = policyOf(valuesOf(settingsOfJob(job)));
+function retention(job: BackupJob, kind: Kind): string {
+  const policy = policyOf(valuesOf(settingsOfJob(job), kind));
   return !policy
-    ? "The storage's retention"
+    ? kind === "backup"
+      ? "The storage's retention"
+      : "Not set"
     : policy === "keep-all=1"
       ? "Keeps all"
       : `Keeps ${policy.replace(/keep-(\w+)=(\d+)/g, "$2 $1").replaceAll(",", ", ")}`;
 }
 
-const COLUMNS: Column<BackupJob>[] = [
+const columns = (kind: Kind): Column<BackupJob>[] => [
   {
     title: "Job",
     sort: ({ id }) => id,
@@ -102,16 +117,18 @@ const COLUMNS: Column<BackupJob>[] = [
     ),
   },
   { title: "Guests", cell: scope, optional: true },
-  {
-    title: "Storage",
-    optional: true,
-    cell: (job) => (
-      <>
-        {settingsOfJob(job).dumpdir ?? settingsOfJob(job).storage ?? "local"}
-        <div class="muted">{retention(job)}</div>
-      </>
-    ),
-  },
+  kind === "snapshot"
+    ? { title: "Retention", optional: true, cell: (job) => retention(job, kind) }
+    : {
+        title: "Storage",
+        optional: true,
+        cell: (job) => (
+          <>
+            {settingsOfJob(job).dumpdir ?? settingsOfJob(job).storage ?? "local"}
+            <div class="muted">{retention(job, kind)}</div>
+          </>
+        ),
+      },
   {
     title: "Next run",
     sort: ({ nextRun }) => (nextRun ? millis(nextRun) : Infinity),
@@ -163,10 +180,10 @@ const UNCOVERED_COLUMNS: Column<number>[] = [
 export function BackupJobs() {
   const api = client(BackupJobService);
   const query = useQuery((signal) => api.listBackupJobs({}, { signal }), [], { watch: "jobs.cfg", every: 5000 });
-  const mayEdit = can("/", "Sys.Modify");
-  const edit = (job?: BackupJob) =>
-    void openDialog((close) => <JobDialog job={job} saved={query.reload} close={close} />);
-  const menu = (job: BackupJob): MenuItem[] => {
+  const edit = (kind: Kind, job?: BackupJob) =>
+    void openDialog((close) => <JobDialog kind={kind} job={job} saved={query.reload} close={close} />);
+  const menu = (kind: Kind, job: BackupJob): MenuItem[] => {
+    const isBackup = kind === "backup";
     const { id, enabled, problem, guests } = job;
     const { storage = "local", dumpdir, tmpdir, script } = settingsOfJob(job);
     const reserved =
@@ -174,66 +191,88 @@ export function BackupJobs() {
       ((dumpdir ?? tmpdir ?? script) !== undefined && "The job names a host path, so only root on a node can do this.");
     const entries = [
       { key: "enabled", value: enabled ? "0" : "1" },
-      { key: "storage", value: storage },
+      ...(isBackup ? [{ key: "storage", value: storage }] : []),
     ];
     const remove = () =>
       void confirm({
-        title: `Delete backup job ${id}?`,
-        body: "Its backups stay.",
+        title: `Delete ${kind} job ${id}?`,
+        body: `Its ${kind}s stay.`,
         action: "Delete",
         danger: true,
-        run: () => api.deleteBackupJob({ id }).then(query.reload),
+        run: () => (isBackup ? api.deleteBackupJob({ id }) : api.deleteSnapshotJob({ id })).then(query.reload),
+      });
+    const queue = () =>
+      void confirm({
+        title: `Run snapshot job ${id} now?`,
+        body: `${count(guests.length, "guest")} will get a snapshot, and the job's retention applies.`,
+        action: "Run now",
+        run: async () => {
+          await api.queueSnapshotJob({ id });
+          toast(`Job ${id} is queued, and starts within 30 seconds.`);
+          await query.reload();
+        },
       });
     return [
       {
         label: "Run now",
         icon: "play",
-        disabled: reserved || (problem ? "The job is invalid." : !guests.length && "The job selects no guest."),
-        run: () => runNow(job),
+        disabled:
+          reserved ||
+          (problem ? "The job is invalid." : !guests.length && "The job selects no guest.") ||
+          (!isBackup && !enabled && "The job is disabled."),
+        run: () => (isBackup ? runNow(job) : queue()),
       },
-      { label: "Edit", icon: "edit", disabled: reserved, run: () => edit(job) },
+      { label: "Edit", icon: "edit", disabled: reserved, run: () => edit(kind, job) },
       {
         label: enabled ? "Disable" : "Enable",
         icon: enabled ? "pause" : "check",
         disabled: reserved,
-        run: () => api.setBackupJob({ id, entries }).then(query.reload),
+        run: () => setJob(kind, { id, entries }).then(query.reload),
       },
       "-",
       { label: "Delete", icon: "trash", danger: true, disabled: readOnly.value, run: remove },
     ];
   };
-  const empty = (
-    <Empty title="No backup jobs" icon="backup">
-      A job backs up guests on a schedule, and prunes their old backups.
-    </Empty>
-  );
+  const card = (kind: Kind, jobs: BackupJob[]) => {
+    const { title, create, purpose } = TEXTS[kind];
+    const mayEdit = can("/", "Sys.Modify") && (kind === "backup" || can("/", "VM.Snapshot"));
+    const button = (
+      <Button
+        kind={kind === "backup" ? "primary" : undefined}
+        icon="plus"
+        disabled={readOnly.value}
+        onClick={() => edit(kind)}
+      >
+        {create}
+      </Button>
+    );
+    return (
+      <Card title={title} flush actions={mayEdit && button}>
+        <Table
+          label={title}
+          rows={jobs}
+          rowKey={({ id }) => id}
+          columns={columns(kind)}
+          empty={
+            <Empty title={`No ${kind} jobs`} icon="backup">
+              {purpose}
+            </Empty>
+          }
+          menu={mayEdit ? (job) => menu(kind, job) : undefined}
+          wrap
+        />
+      </Card>
+    );
+  };
   return (
     <Loaded query={query}>
-      {({ jobs, notBackedUp }) => {
-        const shown = jobs.find(({ id }) => id === route.value.rest[0]) ?? jobs[0];
+      {({ jobs, snapshotJobs, notBackedUp }) => {
+        const all = [...jobs, ...snapshotJobs];
+        const shown = all.find(({ id }) => id === route.value.rest[0]) ?? all[0];
         return (
           <div class="stack">
-            <Card
-              title="Backup jobs"
-              flush
-              actions={
-                mayEdit && (
-                  <Button kind="primary" icon="plus" disabled={readOnly.value} onClick={() => edit()}>
-                    Create job
-                  </Button>
-                )
-              }
-            >
-              <Table
-                label="Backup jobs"
-                rows={jobs}
-                rowKey={({ id }) => id}
-                columns={COLUMNS}
-                empty={empty}
-                menu={mayEdit ? menu : undefined}
-                wrap
-              />
-            </Card>
+            {card("backup", jobs)}
+            {card("snapshot", snapshotJobs)}
             {shown && shown.unknownVmids.length > 0 && (
               <Notice tone="warn">
                 Job {shown.id} lists guests that do not exist: {shown.unknownVmids.join(", ")}.
@@ -252,7 +291,7 @@ export function BackupJobs() {
               </Card>
             )}
             {notBackedUp.length > 0 && (
-              <Card title={`Not covered by a job: ${count(notBackedUp.length, "guest")}`} flush>
+              <Card title={`Not covered by a backup job: ${count(notBackedUp.length, "guest")}`} flush>
                 <Table
                   label="Guests without a backup job"
                   rows={notBackedUp}

@@ -41,3 +41,11 @@ test("the older retention keys are read, and removed with a new policy", () => {
     storage: "local",
   });
 });
+
+test("a snapshot job is sent no setting of a backup", () => {
+  const stored = { schedule: "hourly", all: "1", "prune-snapshots": "keep-last=3" };
+  assert.deepEqual(changedEntries(stored, { ...valuesOf(stored, "snapshot"), "keep-daily": "2", mailWhen: "always" }), [
+    { key: "prune-snapshots", value: "keep-last=3,keep-daily=2" },
+    { key: "mailnotification", value: "always" },
+  ]);
+});

@@ -115,6 +115,7 @@ function Summary({ update }: { update: RollingUpdate }) {
         <Status tone={tone}>{text}.</Status>{" "}
         <span class="muted">
           Started by {user} at {when(millis(startTime))}.
+          {update.options?.package && ` Package: ${update.options.package.name}.`}
         </span>
       </p>
       {state === State.FAILED && (
@@ -194,8 +195,7 @@ export function Update() {
           <Summary update={update} />
         ) : data ? (
           <Empty title="No update has run yet" icon="refresh">
-            One node at a time is drained, runs the update command that root has configured on it, reboots if needed,
-            and gets its guests back.
+            One node at a time is drained, installs its updates, reboots if needed, and gets its guests back.
           </Empty>
         ) : (
           error === undefined && <Loading />

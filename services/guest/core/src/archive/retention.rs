@@ -20,7 +20,13 @@ impl FromStr for Retention {
     type Err = RetentionError;
 
     fn from_str(text: &str) -> Result<Self, RetentionError> {
-        text.parse().map(|KeepCounts(counts)| Self { counts })
+        text.parse::<KeepCounts>().map(Self::from)
+    }
+}
+
+impl From<KeepCounts> for Retention {
+    fn from(KeepCounts(counts): KeepCounts) -> Self {
+        Self { counts }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The scheduler of backup jobs.
+//! The scheduler of backup and snapshot jobs.
 //!
 //! Every node runs one. They share nothing but each guest's [`Record`], which they change by compare-and-swap:
 //!
@@ -18,6 +18,7 @@
 //! The driver reads the records *before* the jobs and the guests, and calls [`Scheduler::observe`], then
 //! [`Scheduler::review`] for each guest, then [`Scheduler::next_run`].
 
+pub mod snapshots;
 #[cfg(test)]
 mod tests;
 
@@ -26,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::tz::TimeZone;
 use quorate_formats::{
     jobs::{
-        Definition, Job, Selection,
+        Definition, Job, Kind, Selection,
         record::{JobState, Outcome, Record, Run, RunResult},
     },
     users::UserConfig,
@@ -80,7 +81,7 @@ pub struct RunId {
     pub vmid: Vmid,
 }
 
-/// How an attempt ended. Each variant has the archive or the cause.
+/// How an attempt ended. Each variant has the archive, the snapshot or the cause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ending {
     /// The archive is complete.
@@ -168,7 +169,8 @@ impl Scheduler {
             let mut outcomes: Vec<Outcome> = Vec::new();
             if let Some(state) = &mut state {
                 let is_active = active.is_some_and(|run| (run.vmid, &run.job) == (guest.vmid, id));
-                outcomes.extend(self.end_interrupted(state, is_active));
+                let kind = self.job(id).map_or(Kind::Backup, Job::kind);
+                outcomes.extend(self.end_interrupted(kind, state, is_active));
             }
             match self.jobs.get(id) {
                 Some(None) => {}
@@ -201,17 +203,17 @@ impl Scheduler {
     }
 
     /// Ends a run that its node can no longer finish.
-    fn end_interrupted(&self, state: &mut JobState, is_active: bool) -> Option<Outcome> {
+    fn end_interrupted(&self, kind: Kind, state: &mut JobState, is_active: bool) -> Option<Outcome> {
         let node = running_on(state)?.to_owned();
         let detail = if node == self.node && !is_active {
-            "guestd stopped during the backup"
+            format!("guestd stopped during the {kind}")
         } else if self.is_lost(&node) {
-            "the node went offline during the backup"
+            format!("the node went offline during the {kind}")
         } else {
             return None;
         };
         let event = state.run.take()?.event;
-        Some(Outcome { event, result: RunResult::Failed, node, detail: detail.to_owned() })
+        Some(Outcome { event, result: RunResult::Failed, node, detail })
     }
 
     /// Reports the queued run of an offline owner, or else the events that are too old to be queued, as one outcome.
@@ -221,7 +223,8 @@ impl Scheduler {
         {
             // It is due again, for `repeat-missed`.
             (state.due, state.reported) = (Some(queued.event), state.reported.max(queued.event));
-            return Some(missed(queued.event, guest, "the node went offline before the backup started"));
+            let detail = format!("the node went offline before the {} started", job.kind());
+            return Some(missed(queued.event, guest, &detail));
         }
         let due = state.due?;
         let event = if due > state.reported { due } else { self.next(job, state.reported)? };
@@ -256,13 +259,17 @@ impl Scheduler {
         skipped.map(|event| missed(event, guest, "the next run was already due"))
     }
 
-    /// The oldest run that this node can start now, among these guests.
-    pub fn next_run<'a>(&self, records: impl IntoIterator<Item = (Guest<'a>, &'a Record)>) -> Option<RunId> {
+    /// The oldest run of this kind that this node can start now, among these guests.
+    pub fn next_run<'a>(
+        &self,
+        kind: Kind,
+        records: impl IntoIterator<Item = (Guest<'a>, &'a Record)>,
+    ) -> Option<RunId> {
         let own = records.into_iter().filter(|(guest, _)| guest.node == self.node);
         let runs = own.flat_map(|(guest, record)| {
             record.jobs.iter().filter_map(move |(id, state)| {
                 let run = state.run.as_ref().filter(|run| run.node.is_none() && self.may_retry(run))?;
-                self.job(id).filter(|job| selects(job, guest))?;
+                self.job(id).filter(|job| job.kind() == kind && selects(job, guest))?;
                 Some(RunId { event: run.event, job: id.clone(), vmid: guest.vmid })
             })
         });
@@ -339,6 +346,14 @@ impl Scheduler {
     fn is_lost(&self, node: &str) -> bool {
         self.now - self.last_online.get(node).copied().unwrap_or(self.started) >= GRACE
     }
+}
+
+/// A record with a run of a job queued outside its schedule, unless one is queued or in progress.
+#[must_use]
+pub fn with_extra_run(record: &Record, job: &str, now: i64) -> Record {
+    let mut record = record.clone();
+    record.jobs.entry(job.to_owned()).or_default().run.get_or_insert(Run { event: now, ..Run::default() });
+    record
 }
 
 /// The node on which a run is in progress.

@@ -77,7 +77,10 @@ impl Cluster {
             self.apply(update);
         }
         let node = &mut self.nodes[index];
-        if let Some(run) = node.scheduler.next_run([(guest, &self.record)]).filter(|_| node.active.is_none())
+        if let Some(run) = node
+            .scheduler
+            .next_run(jobs::Kind::Backup, [(guest, &self.record)])
+            .filter(|_| node.active.is_none())
         {
             self.record = node.scheduler.claim(&self.record, &run);
             let hour = (run.event - START) / HOUR;

@@ -130,7 +130,9 @@ impl Storages {
         }
         let content = self.node.store.get(JOBS_CFG).await?.map(|file| file.content).unwrap_or_default();
         let mut definitions = jobs::parse(&content).unwrap_or_default();
-        definitions.retain(|definition| definition.job.as_ref().is_ok_and(|job| job.options.storage == name));
+        definitions.retain(|definition| {
+            definition.job.as_ref().is_ok_and(|job| job.backup().is_some_and(|it| it.storage == name))
+        });
         warnings.extend(
             definitions.iter().map(|job| format!("backup job '{}' still writes to '{name}'", job.id)),
         );

@@ -1,4 +1,4 @@
-//! `jobs.cfg`: scheduled backups.
+//! `jobs.cfg`: scheduled backups and snapshots.
 //!
 //! ```text
 //! vzdump: nightly
@@ -14,6 +14,7 @@
 //! | `events.rs` | the times of a schedule |
 //! | `realm_sync.rs` | the jobs that synchronize a realm |
 //! | `retention.rs` | the syntax of `prune-backups` |
+//! | `snapshot.rs` | the options of the jobs that take snapshots |
 //! | `record.rs` | the stored state of each guest's jobs |
 
 pub mod calendar;
@@ -21,14 +22,15 @@ pub mod events;
 pub mod realm_sync;
 pub mod record;
 pub mod retention;
+pub mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::Vmid;
 
-use self::calendar::CalendarEvent;
+use self::{calendar::CalendarEvent, snapshot::SnapshotOptions};
 use crate::{
-    settings::{Finding, JOBS, Support, excerpt},
+    settings::{Finding, JOBS, SNAPSHOT_JOBS, SectionSchema, Support, excerpt},
     syntax::{
         section::{self, Section, SectionError},
         text,
@@ -39,14 +41,62 @@ use crate::{
 pub const NOTIFICATION_KEYS: [&str; 3] = ["mailto", "mailnotification", "notification-mode"];
 /// A node's defaults for its backups, below its root.
 pub const DEFAULTS_FILE: &str = "etc/vzdump.conf";
-/// The section type of a backup job.
-const KIND: &str = "vzdump";
+/// The config store's level from which every node knows snapshot jobs.
+pub const SNAPSHOT_LEVEL: u32 = 4;
 /// The longest job ID, in bytes.
 const ID_MAX: usize = 128;
 
-/// A section of type `vzdump`.
+/// The kinds of jobs that run for each of their guests. They share one scheduler, and one space of IDs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// It writes archives.
+    Backup,
+    /// It takes snapshots.
+    Snapshot,
+}
+
+impl Kind {
+    /// All of them.
+    pub const ALL: [Self; 2] = [Self::Backup, Self::Snapshot];
+
+    /// The type of its sections, and of its notifications.
+    #[must_use]
+    pub const fn section(self) -> &'static str {
+        match self {
+            Self::Backup => "vzdump",
+            Self::Snapshot => "snapshot",
+        }
+    }
+
+    /// Its settings.
+    #[must_use]
+    pub fn schema(self) -> &'static SectionSchema {
+        match self {
+            Self::Backup => &JOBS,
+            Self::Snapshot => &SNAPSHOT_JOBS,
+        }
+    }
+
+    fn of(section: &Section) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.section() == section.kind)
+    }
+}
+
+/// The word in messages, as in "backup job".
+impl std::fmt::Display for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Backup => "backup",
+            Self::Snapshot => "snapshot",
+        })
+    }
+}
+
+/// The section of a backup or snapshot job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Definition {
+    /// Its kind.
+    pub kind: Kind,
     /// Its ID.
     pub id: String,
     /// Whether it is to run.
@@ -57,7 +107,7 @@ pub struct Definition {
     pub job: Result<Job, String>,
 }
 
-/// A valid backup job.
+/// A valid job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
     /// When it runs.
@@ -72,8 +122,17 @@ pub struct Job {
     pub repeats_missed: bool,
     /// How long a run waits for a locked guest.
     pub lock_wait_minutes: u32,
-    /// How each guest is backed up.
-    pub options: BackupOptions,
+    /// What it does with each guest.
+    pub action: Action,
+}
+
+/// What a job does with each guest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// It backs the guest up.
+    Backup(BackupOptions),
+    /// It takes a snapshot.
+    Snapshot(SnapshotOptions),
 }
 
 /// The guests of a job.
@@ -110,20 +169,23 @@ pub struct BackupOptions {
     pub stop_wait_minutes: u32,
 }
 
-/// The backup jobs of a file, sorted by ID.
+/// The backup and snapshot jobs of a file, sorted by ID.
 ///
 /// # Errors
 /// [`SectionError`].
 pub fn parse(content: &[u8]) -> Result<Vec<Definition>, SectionError> {
     let mut definitions = BTreeMap::new();
-    for section in section::parse(&String::from_utf8_lossy(content))?.iter().filter(|one| one.kind == KIND) {
+    for section in section::parse(&String::from_utf8_lossy(content))?.iter() {
+        let Some(kind) = Kind::of(section) else { continue };
         let job = match definitions.contains_key(&section.name) {
             true => Err(format!("line {}: the ID is already used by another job", section.line())),
-            false => Job::of(section),
+            false => Job::of(kind, section),
         };
         let (id, settings) = (section.name.clone(), section.settings.clone());
-        definitions
-            .insert(id.clone(), Definition { id, is_enabled: section.flag("enabled", true), settings, job });
+        definitions.insert(
+            id.clone(),
+            Definition { kind, id, is_enabled: section.flag("enabled", true), settings, job },
+        );
     }
     Ok(definitions.into_values().collect())
 }
@@ -135,18 +197,22 @@ pub(crate) fn check(content: &str) -> Result<Vec<Finding>, SectionError> {
     let mut findings: Vec<Finding> = active.flat_map(check_section).collect();
     let rejected: BTreeSet<String> =
         findings.iter().filter(|finding| finding.is_rejected()).map(|finding| finding.key.clone()).collect();
-    for Definition { id, job, .. } in parse(content.as_bytes())?.into_iter().filter(|one| one.is_enabled) {
-        let finding =
-            job.err().map(|reason| Finding::new(&format!("{KIND}:{id}"), Support::Rejected, reason));
+    for Definition { kind, id, job, .. } in
+        parse(content.as_bytes())?.into_iter().filter(|one| one.is_enabled)
+    {
+        let finding = job
+            .err()
+            .map(|reason| Finding::new(&format!("{}:{id}", kind.section()), Support::Rejected, reason));
         findings.extend(finding.filter(|finding| !rejected.contains(&finding.key)));
     }
     Ok(findings)
 }
 
-/// The keys in [`JOBS`] are those of a backup job, so a realm's job has its own check.
+/// The keys in [`JOBS`] are those of a backup job, so the other jobs have their own checks.
 fn check_section(section: &Section) -> Vec<Finding> {
     if section.kind != realm_sync::KIND {
-        return JOBS.check(&section.kind, &section.name, section.entries());
+        let schema = Kind::of(section).map_or(&JOBS, Kind::schema);
+        return schema.check(&section.kind, &section.name, section.entries());
     }
     let key = format!("{}:{}", section.kind, section.name);
     Vec::from_iter(
@@ -167,7 +233,25 @@ pub(crate) fn vmids(list: &str) -> Option<BTreeSet<Vmid>> {
 }
 
 impl Job {
-    fn of(section: &Section) -> Result<Self, String> {
+    /// Its kind.
+    #[must_use]
+    pub const fn kind(&self) -> Kind {
+        match self.action {
+            Action::Backup(_) => Kind::Backup,
+            Action::Snapshot(_) => Kind::Snapshot,
+        }
+    }
+
+    /// The options of a backup job.
+    #[must_use]
+    pub const fn backup(&self) -> Option<&BackupOptions> {
+        match &self.action {
+            Action::Backup(options) => Some(options),
+            Action::Snapshot(_) => None,
+        }
+    }
+
+    fn of(kind: Kind, section: &Section) -> Result<Self, String> {
         if section.name.len() > ID_MAX || section.name.contains(char::is_control) {
             return Err(format!("invalid ID: expected at most {ID_MAX} printable characters"));
         }
@@ -175,7 +259,7 @@ impl Job {
         let schedule = schedule_text
             .parse()
             .map_err(|error| format!("invalid schedule '{}': {error}", excerpt(&schedule_text)))?;
-        let findings = JOBS.check(KIND, &section.name, section.entries());
+        let findings = kind.schema().check(kind.section(), &section.name, section.entries());
         if let Some(rejected) = findings.into_iter().find(Finding::is_rejected) {
             return Err(rejected.reason);
         }
@@ -186,7 +270,10 @@ impl Job {
             node: section.get("node").map(str::to_owned),
             repeats_missed: section.flag("repeat-missed", false),
             lock_wait_minutes: section.number("lockwait", 180),
-            options: BackupOptions::of(section)?,
+            action: match kind {
+                Kind::Backup => Action::Backup(BackupOptions::of(section)?),
+                Kind::Snapshot => Action::Snapshot(SnapshotOptions::of(section)?),
+            },
         })
     }
 }
@@ -260,14 +347,16 @@ mod tests {
         let [definition] = &parse(file.as_bytes()).unwrap()[..] else { panic!("one backup job") };
         let job = definition.job.as_ref().unwrap();
         assert_eq!(job.selection, Selection::AllExcept(vmids("101 102").unwrap()));
-        assert_eq!((&*job.options.storage, &*job.options.notes), ("nas", "{{guestname}}\nC:\\new"));
+        let options = job.backup().unwrap();
+        assert_eq!((&*options.storage, &*options.notes), ("nas", "{{guestname}}\nC:\\new"));
         assert!(definition.is_enabled && check(file).unwrap().iter().all(|finding| !finding.is_rejected()));
     }
 
     #[test]
     fn remove_and_maxfiles_set_the_retention() {
-        let policy =
-            |lines: &str| job(&format!("schedule daily;vmid 100;{lines}")).unwrap().options.prune_backups;
+        let policy = |lines: &str| {
+            job(&format!("schedule daily;vmid 100;{lines}")).unwrap().backup().unwrap().prune_backups.clone()
+        };
         assert_eq!(policy("maxfiles 3"), "keep-last=3");
         assert_eq!(policy("maxfiles 3;prune-backups keep-daily=1"), "keep-daily=1");
         assert_eq!(policy("remove 0;prune-backups keep-daily=1"), "keep-all=1");
@@ -281,7 +370,7 @@ mod tests {
             ("mailto root;prune-backups keep-last=1", "keep-last=1"),
         ] {
             let job = job(&format!("schedule daily;vmid 100;{lines}")).unwrap();
-            assert_eq!(job.options.prune_backups, expected, "{lines}");
+            assert_eq!(job.backup().unwrap().prune_backups, expected, "{lines}");
         }
     }
 

@@ -47,7 +47,7 @@ pub use container::CONTAINER;
 pub use corosync::{COROSYNC, corosync_keys};
 pub use files::{check_file, check_line_ends, checked_files};
 pub use firewall::{FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST};
-pub use jobs::JOBS;
+pub use jobs::{JOBS, SNAPSHOT_JOBS};
 pub use node::NODE;
 pub use policy::{Access, Applies, Policy};
 pub use reference::reference_page;

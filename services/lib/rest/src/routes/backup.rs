@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_formats::{
-    jobs::{NOTIFICATION_KEYS, retention::KEEP_ALL},
+    jobs::{Kind, NOTIFICATION_KEYS, retention::KEEP_ALL},
     settings::{JOBS, excerpt},
     syntax::property,
 };
@@ -208,15 +208,16 @@ pub(super) async fn jobs(c: &Context) -> Result<api::ListBackupJobsResponse> {
     Ok(client.list_backup_jobs(api::ListBackupJobsRequest {}).await?.into_inner())
 }
 
-fn describe(job: api::BackupJob, digest: &str) -> Value {
+pub(super) fn describe(kind: Kind, job: api::BackupJob, digest: &str) -> Value {
     let mut described =
-        section::object(&JOBS.keys, job.entries.into_iter().map(|entry| (entry.key, entry.value)));
-    let counts = described["prune-backups"].as_str().map(|policy| {
+        section::object(&kind.schema().keys, job.entries.into_iter().map(|entry| (entry.key, entry.value)));
+    let retention = format!("prune-{kind}s");
+    let counts = described[&retention].as_str().map(|policy| {
         property::parts(policy).filter_map(|part| Some((part.key?.to_owned(), part.value))).collect::<Value>()
     });
-    described["prune-backups"] = json!(counts);
+    described[&retention] = json!(counts);
     described["id"] = json!(job.id);
-    described["type"] = json!("vzdump");
+    described["type"] = json!(kind.section());
     described["enabled"] = json!(flag(job.enabled));
     described["next-run"] = json!(job.next_run.map(|time| time.seconds));
     described["problem"] = json!((!job.problem.is_empty()).then_some(&job.problem));
@@ -226,12 +227,12 @@ fn describe(job: api::BackupJob, digest: &str) -> Value {
 
 async fn list(c: Context) -> Result<Value> {
     let api::ListBackupJobsResponse { jobs, digest, .. } = jobs(&c).await?;
-    Ok(jobs.into_iter().map(|job| describe(job, &digest)).collect())
+    Ok(jobs.into_iter().map(|job| describe(Kind::Backup, job, &digest)).collect())
 }
 
 async fn read(c: Context) -> Result<Value> {
     let (id, api::ListBackupJobsResponse { jobs, digest, .. }) = (c.text("id"), jobs(&c).await?);
-    let found = jobs.into_iter().find(|job| job.id == id).map(|job| describe(job, &digest));
+    let found = jobs.into_iter().find(|job| job.id == id).map(|job| describe(Kind::Backup, job, &digest));
     found.ok_or_else(|| Error::failed(format!("backup job '{}' does not exist", excerpt(&id))))
 }
 

@@ -1,21 +1,25 @@
-//! `/cluster/jobs`: the scheduled synchronization of realms, and the preview of a schedule.
+//! `/cluster/jobs`: snapshot jobs, the scheduled synchronization of realms, and the preview of a schedule.
 
 use jiff::{Timestamp, tz::TimeZone};
 use quorate_formats::{
-    jobs::{calendar::CalendarEvent, events::next_after},
-    settings::{REALM_SYNC, excerpt},
+    jobs::{Kind, calendar::CalendarEvent, events::next_after},
+    settings::{REALM_SYNC, SNAPSHOT_JOBS, excerpt},
     syntax::property,
 };
-use quorate_proto::access::v1::{self as api, realm_service_client::RealmServiceClient};
+use quorate_proto::{
+    access::v1::{self as api, realm_service_client::RealmServiceClient},
+    guest::v1::{self as guest, backup_job_service_client::BackupJobServiceClient},
+};
 use serde_json::{Value, json};
 
-use super::section;
+use super::{backup, section};
 use crate::{
     Context, Error, Param, Result, Route,
     reply::{flag, non_empty, object},
 };
 
 const JOB: &str = "/cluster/jobs/realm-sync/{id}";
+const SNAPSHOT_JOB: &str = "/cluster/jobs/snapshot/{id}";
 
 pub(super) fn routes() -> Vec<Route> {
     let settings = || {
@@ -40,7 +44,52 @@ pub(super) fn routes() -> Vec<Route> {
             .params(settings())
             .params([Param::list("delete").describe("Settings to remove.")]),
         Route::delete(JOB, "Delete a job that synchronizes a realm.", delete),
+        Route::get("/cluster/jobs/snapshot", "List the snapshot jobs.", list_snapshot_jobs),
+        Route::get(SNAPSHOT_JOB, "Read a snapshot job.", read_snapshot_job),
+        Route::post(SNAPSHOT_JOB, "Take and prune snapshots on a schedule.", |c| set_snapshot_job(c, true))
+            .params(section::params(&SNAPSHOT_JOBS.keys, false)),
+        Route::put(SNAPSHOT_JOB, "Change a snapshot job.", |c| set_snapshot_job(c, false))
+            .params(section::params(&SNAPSHOT_JOBS.keys, true)),
+        Route::delete(SNAPSHOT_JOB, "Delete a snapshot job; its snapshots stay.", delete_snapshot_job),
+        Route::post(
+            "/cluster/jobs/snapshot/{id}/run",
+            "Queue a run, which starts within 30 s.",
+            queue_snapshot_job,
+        ),
     ]
+}
+
+async fn list_snapshot_jobs(c: Context) -> Result<Value> {
+    let guest::ListBackupJobsResponse { snapshot_jobs, digest, .. } = backup::jobs(&c).await?;
+    Ok(snapshot_jobs.into_iter().map(|job| backup::describe(Kind::Snapshot, job, &digest)).collect())
+}
+
+async fn read_snapshot_job(c: Context) -> Result<Value> {
+    let (id, listed) = (c.text("id"), backup::jobs(&c).await?);
+    let found = listed.snapshot_jobs.into_iter().find(|job| job.id == id);
+    found
+        .map(|job| backup::describe(Kind::Snapshot, job, &listed.digest))
+        .ok_or_else(|| Error::failed(format!("snapshot job '{}' does not exist", excerpt(&id))))
+}
+
+async fn set_snapshot_job(c: Context, add: bool) -> Result<Value> {
+    let settings = section::settings(&c, &["id"])?.into_iter();
+    let entries = settings.map(|(key, value)| guest::ConfigEntry { key, value }).collect();
+    let request = guest::SetSnapshotJobRequest { id: c.text("id"), entries, add, digest: c.text("digest") };
+    BackupJobServiceClient::new(c.local()).set_snapshot_job(request).await?;
+    Ok(Value::Null)
+}
+
+async fn delete_snapshot_job(c: Context) -> Result<Value> {
+    let request = guest::DeleteSnapshotJobRequest { id: c.text("id") };
+    BackupJobServiceClient::new(c.local()).delete_snapshot_job(request).await?;
+    Ok(Value::Null)
+}
+
+async fn queue_snapshot_job(c: Context) -> Result<Value> {
+    let request = guest::QueueSnapshotJobRequest { id: c.text("id") };
+    BackupJobServiceClient::new(c.local()).queue_snapshot_job(request).await?;
+    Ok(Value::Null)
 }
 
 async fn analyze(c: Context) -> Result<Value> {

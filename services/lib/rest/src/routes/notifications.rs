@@ -34,7 +34,8 @@ const ARRAYS: [&str; 8] = [
 ];
 const FLAGS: [&str; 2] = ["disable", "invert-match"];
 /// The values of the field `type`.
-const TYPES: [&str; 5] = ["fencing", "health", "quorum", "rolling-update", "vzdump"];
+const TYPES: [&str; 7] =
+    ["fencing", "health", "quorum", "replication", "rolling-update", "snapshot", "vzdump"];
 
 pub(super) fn routes() -> Vec<Route> {
     let mut routes = vec![
@@ -174,7 +175,7 @@ async fn field_values(c: Context) -> Result<Value> {
     entries(&c).await?;
     let jobs = match backup::jobs(&c).await {
         Err(error) if error.status() == 403 => Vec::new(),
-        listed => listed?.jobs,
+        listed => listed.map(|listed| [listed.jobs, listed.snapshot_jobs].concat())?,
     };
     let nodes = resources(&c).await?.into_iter().filter(|resource| resource["type"] == "node");
     let values = nodes

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_formats::jobs::record::{JobState, Outcome, Record, Run, RunResult};
+use quorate_formats::jobs::{
+    Kind,
+    record::{JobState, Outcome, Record, Run, RunResult},
+};
 
 use crate::results::{Task, of_jobs, of_tasks, run_keys};
 
@@ -73,5 +76,21 @@ fn a_run_is_reported_once_when_the_guests_of_this_node_are_done() {
         };
         assert_eq!(reports(BTreeSet::new()).pop().map(|it| it.message.unwrap().title).as_deref(), expected);
         assert!(reports(run_keys("n", &records)).is_empty());
+    }
+}
+
+#[test]
+fn a_snapshot_job_reports_a_success_only_on_request() {
+    for (result, when, expected) in [
+        (RunResult::Succeeded, None, None),
+        (RunResult::Succeeded, Some("always"), Some("Snapshot job 'j' on n succeeded")),
+        (RunResult::Failed, None, Some("Snapshot job 'j' on n failed for 1 of 1 guests")),
+    ] {
+        let last = Some(Outcome { event: 7, result, node: "n".into(), detail: String::new() });
+        let record = Record { jobs: [("j".to_owned(), JobState { last, ..JobState::default() })].into() };
+        let settings = when.iter().map(|when| ("mailnotification".to_owned(), (*when).to_owned())).collect();
+        let jobs = [("j".to_owned(), (Kind::Snapshot, settings))].into();
+        let report = of_jobs("n", &[(100, record)].into(), &[100].into(), &jobs, &BTreeSet::new()).remove(0);
+        assert_eq!(report.message.map(|message| message.title).as_deref(), expected);
     }
 }

@@ -31,7 +31,7 @@ export function DestroyDialog({ guest, close }: GuestDialogProps) {
   const jobs = useQuery((signal) => client(BackupJobService).listBackupJobs({}, { signal }), [], {
     enabled: can("/", "Sys.Audit"),
   });
-  const emptied = (jobs.data?.jobs ?? []).filter(({ entries }) =>
+  const emptied = [...(jobs.data?.jobs ?? []), ...(jobs.data?.snapshotJobs ?? [])].filter(({ entries }) =>
     entries.some(({ key, value }) => key === "vmid" && value.trim() === String(guest.vmid)),
   );
   return (
@@ -42,7 +42,7 @@ export function DestroyDialog({ guest, close }: GuestDialogProps) {
       <CheckField form={form} name="purge" label="Remove it from HA and backup jobs" disabled={guest.haState !== ""} />
       {form.values.purge && emptied.length > 0 && (
         <Notice tone="warn">
-          These backup jobs have no other guest, and will be deleted: {list(emptied.map(({ id }) => id))}.
+          These jobs have no other guest, and will be deleted: {list(emptied.map(({ id }) => id))}.
         </Notice>
       )}
       <CheckField
