@@ -10,8 +10,9 @@ LAB = Path(os.environ["LAB"])
 CLUSTER = Cluster(3, LAB / "nodes")
 NODES = CLUSTER.names
 PASSWORD = "correct horse"
-# That of the system account on hp1.
-ROOT_PASSWORD = "host secret"
+# That of the nodes' system account, which populate.py sets before the tests begin.
+ROOT_PASSWORD_FILE = LAB / "root-password"
+ROOT_PASSWORD = ROOT_PASSWORD_FILE.read_text() if ROOT_PASSWORD_FILE.exists() else ""
 # The boot sector that echoes its input, as a disk image on this computer.
 ECHO_IMAGE = LAB / "echo.raw"
 

@@ -4,21 +4,19 @@ import shutil
 import tarfile
 from pathlib import Path
 
-from cluster import CLUSTER, ECHO_IMAGE, LAB, on, shared_directory
+from cluster import CLUSTER, ECHO_IMAGE, LAB, ROOT_PASSWORD_FILE, on, playground, shared_directory
 from host import prepare_hosts
 
 INIT = """\
 #!/bin/busybox sh
 while :; do /bin/busybox setsid -c /bin/busybox sh <>/dev/console >&0 2>&0; /bin/busybox sleep 1; done
 """
-# openssl passwd -6 -salt quorate ROOT_PASSWORD
-ROOT_HASH = "$6$quorate$K1/M9P2ZDo3V6V4X2Urie8bep.7cUUbGeAFVVvgRhghvjd8lh3eGeQ/m1CoFo8GM0Fax02.JzrQyXBgraeu021"
 
 
 def form_cluster() -> None:
     # A browser takes all processors at times. A node that waits for its turn must not count as lost.
     CLUSTER.form("lab", "--token-coefficient", "4000")
-    (LAB / "nodes/hp1/etc/shadow").write_text(f"root:{ROOT_HASH}:1:0:99999:7:::\n")
+    ROOT_PASSWORD_FILE.write_text(playground("passwd").strip())
     CLUSTER.prepare_for_guests()
 
 

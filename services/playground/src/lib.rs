@@ -33,6 +33,7 @@
 //! | `interrupt.rs` | the signals that end `playground` itself |
 //! | `plan.rs` | names and addresses, kept in `DIR/playground.json` |
 //! | `network/` | the two modes |
+//! | `password.rs` | the nodes' root password |
 //! | `shell.rs` | running `pvecm` on a node |
 //! | `counter.rs` | a guest that counts |
 //! | `votes.rs` | following a node's votes |
@@ -45,6 +46,7 @@ mod error;
 mod interrupt;
 mod network;
 mod node;
+mod password;
 mod plan;
 mod playground;
 mod process;

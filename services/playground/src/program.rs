@@ -77,6 +77,8 @@ enum Command {
     },
     /// Show each node's address, quorum state, config store version and daemons
     Status,
+    /// Give all nodes a new random root password, which the web UI needs to add a storage, and print it
+    Passwd,
     /// Kill a node, or one of its daemons, with SIGKILL
     Kill {
         /// Node name
@@ -172,6 +174,7 @@ async fn run(cli: Cli) -> Result<(), Box<dyn std::error::Error>> {
         }
         Command::Exec { node, command } => return Err(exec(open()?.node(&node)?, &command).into()),
         Command::Status => report::print(&open()?).await,
+        Command::Passwd => writeln!(std::io::stdout(), "{}", crate::password::renew(&open()?)?)?,
         Command::Kill { node, daemon } => open()?.node(&node)?.kill(daemon.as_deref()).await?,
         Command::Start { node } => open()?.node(&node)?.start().await?,
         Command::Stop { node } => open()?.node(&node)?.stop().await?,

@@ -32,6 +32,7 @@ pub(super) async fn prepare(playground: &Playground, has_qemu: bool) -> Result<S
         "The nodes are still running, with {guests}.\n\n  \
          Web UI:    {}\n  \
          New link:  {command} exec hp1 -- pvecm web\n  \
+         Password:  {command} passwd\n  \
          Shell:     {command} exec hp1 -- bash\n  \
          Status:    {command} status\n  \
          Stop:      {command} down\n\n\
