@@ -31,6 +31,9 @@ class Consequences(Case):
         page.click("Enabled", "checkbox")
         page.sees("unable to start: 100 (shop), 101 (ci-runner)", "103 (resolver)", "will fail: lonely", within=DIALOG)
         page.click("Cancel")
+        page.click("Remove")
+        page.sees("unable to start: 100 (shop)", "will fail: lonely", within=DIALOG)
+        page.click("Cancel")
 
     def test_removing_the_own_permission_says_so(self):
         page = self.page

@@ -34,6 +34,12 @@ class Details(Case):
             page.sees(text, within="main")
             self.assertEqual([label for label in page.run(labels) if " " not in label and label.islower()], [])
 
+    def test_a_guest_whose_disks_are_copied_is_not_called_new(self):
+        on("hp1", "qm set 100 --lock create")
+        self.addCleanup(on, "hp1", "qm unlock 100")
+        self.as_root("/guest/100/summary")
+        self.page.sees("Copying disks", within=".page-head")
+
     def test_an_image_with_an_extension_in_capitals_is_uploaded(self):
         page = self.page
         image = LAB / "Setup.ISO"
@@ -77,9 +83,9 @@ class Details(Case):
 
     def test_an_error_is_shown_with_its_remedy(self):
         page = self.page
-        on("hp1", "qm create 521 --memory 32 --kvm 0 --scsi0 local:0.001,format=qcow2")
+        on("hp1", "qm create 521 --memory 32 --kvm 0 --scsi0 local:0.001,cache=unsafe")
         self.addCleanup(on, "hp1", "qm destroy 521")
         self.as_root("/guest/521/summary")
         page.menu("More", "High availability")
         page.choose("Replicate local disks to", "hp2")
-        page.sees("qcow2 images cannot be replicated;", "raw", within=DIALOG)
+        page.sees("cache=unsafe ignores flushes", "another cache mode", within=DIALOG)

@@ -28,6 +28,7 @@ DIALOGS = [
     ("/cluster/nodes", "Create", "Create container"),
     ("/cluster/nodes", "Add node"),
     ("/cluster/access", "Add user"),
+    ("/cluster/backup", "Create job"),
     ("/cluster/storage", "Add storage"),
     ("/cluster/notifications", "Add matcher"),
     ("/node/hp2/certificates", "Upload certificate"),
