@@ -23,8 +23,8 @@ struct Settings {
     /// Bandwidth limit in MB/s. In a synchronous job it limits resyncs, but not the VM's writes
     #[arg(long, value_name = "MB/s")]
     rate: Option<String>,
-    /// Accept that a synchronous job copies UEFI variables and TPM state after each change, so a failover can lose the latest
-    #[arg(long, boolean(), value_name = "BOOLEAN")]
+    /// Obsolete; only a node of release 0.2.1 needs it
+    #[arg(long, hide = true, boolean(), value_name = "BOOLEAN")]
     async_efi_tpm: Option<bool>,
     /// Description
     #[arg(long)]

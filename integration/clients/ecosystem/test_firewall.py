@@ -57,6 +57,7 @@ class Firewall(unittest.TestCase):
         self.cluster.options.put(enable=1)
         until("the policy", lambda: not passes(address, 8080))
         rules.post(**ACCEPT, proto="tcp", dport=8080)
+        self.fails(500, "position 0 already exists", rules.post, **ACCEPT, proto="tcp", dport=8080)
         rules.post(type="in", action="DROP", proto="tcp", dport=8080, comment="<b> # [OPTIONS]")
         until("the rule", lambda: passes(address, 8080))
         first = rules(0).get()

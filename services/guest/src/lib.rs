@@ -154,6 +154,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     drop(recorder.recover());
     tools::reattach_all(&guests).await;
     quorate_storage::tracking::enable(tools::directory(&guests));
+    guestd_replication::vm::resume_gates(&guests.replication).await;
     // Before serving, so that a running guest is never reported as stopped.
     reattach_all(&guests).await;
     supervisor::container::reattach_all(&guests).await;

@@ -152,7 +152,7 @@ async fn prepare(node: &Node, begin: &Begin, closed: &CancellationToken) -> Resu
         ready.volumes.insert(volume.volume_id.clone(), id);
     }
     for volume in transferred(begin).filter(|volume| !volume.provided) {
-        let name = cloud_init_name(node, volume).await?;
+        let name = kept_name(node, volume).await?;
         entry.pending_volume = Some(PendingVolume::begin(node, begin.vmid, &volume.storage).await?);
         node.incoming.write(&entry)?;
         let request = AllocateVolumeRequest {
@@ -200,17 +200,22 @@ pub(crate) fn provided_id(volume: &IncomingVolume) -> Result<String> {
     Ok(format!("{}:{}", volume.storage, parsed.file_name()))
 }
 
-/// The name that a cloud-init volume keeps on this node; empty for other volumes, which take the next free one. A leftover of that
-/// name, from before a failover, is deleted.
-async fn cloud_init_name(node: &Node, volume: &IncomingVolume) -> Result<String> {
-    let Some(id) = volume.volume_id.parse::<VolumeId>().ok().filter(VolumeId::is_cloudinit) else {
+/// The name that a cloud-init volume or a snapshot's memory keeps on this node, because it is recognized by that; empty for other
+/// volumes, which take the next free one. A leftover of that name, from before a failover, is deleted.
+async fn kept_name(node: &Node, volume: &IncomingVolume) -> Result<String> {
+    let is_memory = |id: &VolumeId| {
+        volume.key.ends_with(".vmstate") && id.is_file() && id.file_name().contains("-memory-")
+    };
+    let Some(id) = volume.volume_id.parse::<VolumeId>().ok().filter(|id| id.is_cloudinit() || is_memory(id))
+    else {
         return Ok(String::new());
     };
     // Its name depends on the type of the storage.
     let storages = node.local.storage_config().await?;
     let target =
         storages.get(&volume.storage).filter(|storage| !id.is_file() || !storage.capabilities().has_files);
-    let renamed = || target?.volume_id(id.owner()?, "cloudinit", volume.format.parse().ok()?).ok();
+    let label = id.file_name().splitn(3, '-').nth(2).and_then(|rest| rest.split('.').next());
+    let renamed = || target?.volume_id(id.owner()?, label?, volume.format.parse().ok()?).ok();
     let id = renamed().unwrap_or(id);
     let leftover = FreeVolumeRequest { volume_id: format!("{}:{}", volume.storage, id.name()) };
     node.local.storage().free_volume(deadline(leftover, SLOW_TIMEOUT)).await?;

@@ -186,7 +186,7 @@ nobody:
     guest.Backup ImportDisk
     guest.ReplicationJob PromoteReplica
     guest.SyncReplica PrepareReplica OpenReplica SealReplica CloseReplica InspectReplica HashReplica ResizeReplica
-    guest.SyncReplica SnapshotReplica WriteReplicaState RemoveReplica
+    guest.SyncReplica SnapshotReplica WriteReplicaState RemoveReplica ReconcileReplicaSnapshots StoreReplicaSnapshot
     guest.ScheduledReplica ListReplicaSnapshots ReceiveReplica PruneReplica DeleteReplicaVolumes
     guest.ReplicaMigration SendVolumes
     guest.Archive DumpGuest RestoreStream

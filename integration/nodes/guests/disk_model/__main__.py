@@ -232,7 +232,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--containers", action="store_true", help="needs root, LXC and a static busybox")
     parser.add_argument("--emulated", action="store_true", help="keep new VMs idle, to spare an emulated host")
-    parser.add_argument("--replicated", action="store_true", help="prefer local raw disks, and replicate them")
+    parser.add_argument("--replicated", action="store_true", help="prefer local disks, and replicate them")
     parser.add_argument("--crashes", type=float, default=0.1, help="the share of commands that guestd is killed in")
     parser.add_argument("--full", type=float, default=0, help="the share of commands on full storages; needs tmpfs")
     parser.add_argument("--repeatable", action="store_true", help="kill guestd after commands instead of during them")

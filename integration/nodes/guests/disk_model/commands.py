@@ -95,8 +95,6 @@ class Chooser:
         return Command(f"{self.tool} {verb} {self.vmid} {rest}", [self.on_guest(change)], limits)
 
     def format(self) -> str:
-        if self.prefers_replicable:
-            return "raw"
         return "raw" if self.storage in self.cluster.native or self.rng.random() < 0.15 else "qcow2"
 
     def new_disk(self, key: str) -> tuple[str, Volume]:
@@ -128,15 +126,17 @@ class Chooser:
             return self.simple("stop", "", lambda guest: setattr(guest, "is_running", False))
         return replace(self.simple("start", "", Guest.start), partial=[self.on_guest(Guest.apply_pending)])
 
-    def set_disk(self, option: str, volume: Callable[[Guest], Volume | None]) -> Command:
-        command = self.simple("set", option, lambda guest: guest.set_disk(self.slot, volume(guest), False))
+    def set_disk(self, option: str, volume: Callable[[Guest], Volume | None], *limits: str) -> Command:
+        command = self.simple("set", option, lambda guest: guest.set_disk(self.slot, volume(guest), False), *limits)
         if self.guest.is_running:
             command.effects.append(self.on_guest(lambda guest: guest.set_disk(self.slot, volume(guest), True)))
         return command
 
     def add_disk(self) -> Command | None:
         option, volume = self.new_disk(self.slot)
-        return self.set_disk(option, lambda _: volume) if len(self.guest.unused) < 3 else None
+        is_taken = self.guest.pending.get(self.slot, self.guest.disks.get(self.slot)) is not None
+        limits = ["perhaps from an earlier attempt"] * is_taken
+        return self.set_disk(option, lambda _: volume, *limits) if len(self.guest.unused) < 3 else None
 
     def detach(self) -> Command | None:
         keeps_one = any(key != self.slot and self.guest.pending.get(key, True) for key in self.guest.disks)

@@ -22,7 +22,7 @@ class Replicas:
         return record
 
     def protect(self, world: World) -> None:
-        """Tries to create the missing jobs. A VM with a qcow2 image, for one, cannot have a job."""
+        """Tries to create the missing jobs. A VM without a local disk, for one, cannot have a job."""
         cluster = self.cluster
         for vmid, guest in world.guests.items():
             if vmid in cluster.replicated or not guest.is_vm or guest.is_template:

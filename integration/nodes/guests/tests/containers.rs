@@ -45,9 +45,9 @@ async fn a_container_is_made_started_changed_shut_down_and_removed() {
     assert!(pct(node, &["list"]).await.contains("101        running                 counter\n"));
     assert_eq!(done(node, &["list"]).await, "", "it is no machine");
     assert!(cli::done(node, &["cfg", "get", "priv/lease/101"]).await.contains("node: hp1"));
-    pct(node, &["set", "101", "--memory", "48", "--tags", "a"]).await;
+    pct(node, &["set", "101", "--tty", "1", "--tags", "a"]).await;
     assert!(
-        pct(node, &["config", "101", "--current"]).await.contains("memory: 32\n"),
+        !pct(node, &["config", "101", "--current"]).await.contains("tty: 1\n"),
         "it waits for the next start"
     );
 
@@ -55,7 +55,7 @@ async fn a_container_is_made_started_changed_shut_down_and_removed() {
     status_is(node, "101", "stopped").await;
     assert_eq!(lives(node, "101"), 1);
     pct(node, &["start", "101"]).await;
-    assert!(pct(node, &["config", "101", "--current"]).await.contains("memory: 48\n"), "it took effect");
+    assert!(pct(node, &["config", "101", "--current"]).await.contains("tty: 1\n"), "it took effect");
     pct(node, &["stop", "101"]).await;
     assert_eq!(pct(node, &["destroy", "101"]).await, "deleted local:101/vm-101-disk-0.raw\n");
     assert!(!image(node, "101").exists());

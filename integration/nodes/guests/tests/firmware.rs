@@ -184,7 +184,7 @@ async fn ovmf_boots_from_an_oversized_raw_volume_but_not_from_one_that_is_too_sm
 }
 
 /// Waits for a text on the serial port. OVMF is silent for seconds of CPU time, so on a busy host its progress counts.
-async fn booted(node: &Node, vmid: &str, text: &str) {
+pub(crate) async fn booted(node: &Node, vmid: &str, text: &str) {
     let stat = format!("/proc/{}/stat", pid(node, vmid).await);
     let cpu_seconds = || {
         let stat = fs::read_to_string(&stat).expect("QEMU runs");

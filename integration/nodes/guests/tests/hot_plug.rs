@@ -54,6 +54,10 @@ async fn a_running_vm_takes_disks_nics_and_media_and_still_migrates() {
     let nic = "--net1 virtio=BC:24:11:00:00:01";
     set(node, &format!("{nic},bridge=vmbr0 --virtio7 local:0.25,iothread=1,iops=900")).await;
     set(node, "--scsi1 local:0.001 --scsi2 local:0.001,serial=a%22%20%5C%2Cb --cdrom local:iso/a.iso").await;
+    // A retry after a lost response allocates no second disk.
+    assert!(
+        refused(node, &["set", "100", "--scsi1", "local:0.001"], "KEY_INVALID").await.contains("already has")
+    );
     let serial = qmp(node, "100", "qom-get", json!({ "path": "scsi2", "property": "serial" })).await;
     assert_eq!(serial, r#"a" \,b"#);
     assert_eq!(medium(node, "virtio7").await["iops"], 900);

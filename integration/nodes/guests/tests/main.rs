@@ -32,6 +32,7 @@ mod host_limits;
 mod host_network;
 mod host_shutdown;
 mod hot_plug;
+mod hot_plug_compute;
 mod image_locks;
 mod latency;
 mod life_cycle;

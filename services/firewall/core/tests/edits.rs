@@ -44,6 +44,17 @@ fn change(path: &str, content: impl AsRef<[u8]>, edit: &Edit) -> Result<Change, 
 }
 
 #[test]
+fn a_repeated_addition_is_rejected_unless_its_sender_has_seen_the_rule() {
+    for position in ["/0", "/1", ""] {
+        let mut add = edit(Add, Rules, position, "type=in;action=DROP;comment=c");
+        let once = change(GUEST, "[RULES]\nIN ACCEPT\nOUT ACCEPT\n", &add).unwrap().after;
+        assert!(matches!(change(GUEST, once.to_bytes(), &add), Err(EditError::Exists(_))), "{position}");
+        add.digest = once.sections().iter().find(|section| section.kind == Rules).unwrap().digest();
+        change(GUEST, once.to_bytes(), &add).unwrap();
+    }
+}
+
+#[test]
 fn other_lines_keep_their_bytes_in_every_encoding() {
     let rule = "  in  ssh(accept) --source office  #a#b\n";
     let (both, swapped) = (format!("{rule}nonsense\n"), format!("nonsense\n{rule}"));
@@ -128,7 +139,7 @@ fn a_file_at_a_limit_can_shrink_but_not_grow() {
         ("x\n".repeat(100), "too many errors"),
     ] {
         let file = format!("[RULES]\n{lines}");
-        let error = change(GUEST, &file, &edit(Add, Rules, "", "type=in;action=DROP")).unwrap_err();
+        let error = change(GUEST, &file, &edit(Add, Rules, "", "type=in;action=REJECT")).unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");
         change(GUEST, &file, &edit(Delete, Rules, "/0", "")).unwrap();
     }

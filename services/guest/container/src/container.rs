@@ -181,6 +181,14 @@ impl Container {
         [format!("--target={}", self.process.pid()), "--mount".to_owned()]
     }
 
+    /// Records the CPUs that it is bound to.
+    pub(crate) fn set_cpus(&self, cpus: Vec<usize>) -> Result<(), Error> {
+        let mut run_state = self.run_state.lock();
+        run_state.cpus = cpus;
+        // The file may be intact, and is the only record of the container's images.
+        if run_state.is_unknown() { Ok(()) } else { save_run_state(&self.directory, &run_state) }
+    }
+
     /// Until when it may shut down, in seconds since 1970; `None`: nobody has asked it to.
     pub fn shutdown_deadline(&self) -> Option<u64> {
         self.run_state.lock().shutdown_deadline

@@ -43,6 +43,12 @@ impl Containers {
         self.running.lock().values().cloned().collect()
     }
 
+    /// The CPUs that the other containers are bound to, once for each of them.
+    pub(crate) fn taken_cpus(&self, except: Vmid) -> Vec<usize> {
+        let others = self.all().into_iter().filter(|other| other.vmid != except);
+        others.flat_map(|other| other.run_state.lock().cpus.clone()).collect()
+    }
+
     /// Adds a container to the running ones.
     pub fn register(&self, container: Arc<Container>) {
         self.running.lock().insert(container.vmid, container);

@@ -36,7 +36,7 @@ use crate::{
     container::{RunState, load_run_state, save_run_state},
     devices,
     error::Error,
-    guard, image_lock, late_writes, mknod,
+    guard, image_lock, late_writes, limits, mknod,
     mount_guard::MountGuard,
     network,
     stage::{self, Located, Stage},
@@ -73,15 +73,13 @@ pub async fn plan(
 ) -> Result<(Vec<Located>, Host), Error> {
     container::check(vmid, config).map_err(Error::setting(vmid))?;
     let located = containers.locate_mounts(vmid, Mount::all(config).map_err(Error::setting(vmid))?).await?;
-    let has_cgroup1 = !Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
-    let others = containers.all();
-    let taken: Vec<usize> = others.iter().flat_map(|other| other.run_state.lock().cpus.clone()).collect();
+    let has_cgroup1 = has_cgroup1();
     let host = Host {
         rootfs: stage::directory(&containers.storages.node).join("root"),
         directory: containers.storages.node.guest_run_dir(vmid),
         has_cgroup1,
         cgroup: None,
-        cpus: container::choose_cpus(config, &available_cpus(has_cgroup1), &taken),
+        cpus: container::choose_cpus(config, &available_cpus(has_cgroup1), &containers.taken_cpus(vmid)),
         mtus: network::check(vmid, config).await?,
         has_network_files: false,
         devices: devices::find(vmid, config, &stage::directory(&containers.storages.node))?,
@@ -91,8 +89,13 @@ pub async fn plan(
     Ok((located, host))
 }
 
+/// Whether the node's controllers are those of cgroup 1.
+pub(crate) fn has_cgroup1() -> bool {
+    !Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
+}
+
 /// The CPUs that containers can be bound to; none without the cpuset controller.
-fn available_cpus(has_cgroup1: bool) -> Vec<usize> {
+pub(crate) fn available_cpus(has_cgroup1: bool) -> Vec<usize> {
     let file = if has_cgroup1 {
         "/sys/fs/cgroup/cpuset/cpuset.cpus"
     } else {
@@ -253,8 +256,9 @@ fn boot(
         write(host.directory.join("seccomp"), format!("{}\n[all]\n{rules}", policy.trim_end()))?;
     }
     let mut settings = container::settings(stage.vmid, config, &host).map_err(Error::setting(stage.vmid))?;
+    // The hooks come last, so that no `lxc.*` line clears them.
+    settings += &limits::install_hook(&host.directory)?;
     if is_guarded {
-        // Last, so that no `lxc.*` line clears it.
         settings += &guard::install_hook(&host.directory)?;
     }
     write(ContainerFiles(&host.directory).settings(), settings)?;

@@ -12,6 +12,7 @@
 //! | `launch.rs`, `stop.rs` | starting LXC and reattaching to it; shutdown and stop |
 //! | `stage.rs`, `staging.rs`, `loop_device.rs` | the private mount namespace; abandoning it; images as block devices |
 //! | `image_lock.rs`, `late_writes.rs` | the lock of a mounted image; the volumes that a takeover could damage |
+//! | `limits.rs` | changing the limits of a running container |
 //! | `users.rs` | the IDs of an unprivileged container, and its path to the stage |
 //! | `root_fs.rs` | confined access to a container's files |
 //! | `volumes.rs` | locating, formatting, freezing and copying volumes |
@@ -34,6 +35,7 @@ mod image_lock;
 mod interfaces;
 mod late_writes;
 pub mod launch;
+pub mod limits;
 pub mod loop_device;
 pub mod mknod;
 mod mount_guard;

@@ -8,7 +8,7 @@ use quorate_formats::{
     settings::excerpt,
 };
 
-use crate::command_line::{check_balloon, check_huge_pages, options_of, topology};
+use crate::command_line::{check_balloon, check_huge_pages, options_of, pluggable, topology};
 
 /// The layouts that QEMU has. Source: its directory `pc-bios/keymaps`.
 const KEYMAPS: &str = "ar bepo cz da de de-ch en-gb en-us es et fi fo fr fr-be fr-ca fr-ch hr hu is it ja lt lv mk nl no pl \
@@ -51,7 +51,12 @@ impl Change {
     pub fn check(&self) -> Result<(), KeyError> {
         let is_changed = |key: &&str| self.before.get(key) != self.after.get(key);
         let mut concerned = RULES.iter().filter(|(keys, _)| keys.iter().any(is_changed));
-        concerned.try_for_each(|(_, check)| check(&self.after))
+        concerned.try_for_each(|(_, check)| check(&self.after))?;
+        // This rule reads numbered keys, so its results are compared instead.
+        match pluggable::check_hot_plug(&self.after) {
+            fault if fault == pluggable::check_hot_plug(&self.before) => Ok(()),
+            result => result,
+        }
     }
 
     /// The CPU type, if the change sets another one. Only the node's QEMU can tell whether it exists.
@@ -108,6 +113,7 @@ mod tests {
             ("cores: 2\nvcpus: 2\n", "cores: 2\nvcpus: 2\n[PENDING]\ncores: 1\n", "vcpus"),
             ("cores: 512\n", "cores: 512\nsockets: 512\n", "cores"),
             ("hugepages: 2\nnuma: 1\n", "hugepages: 2\nnuma: 0\n", "hugepages"),
+            ("hotplug: memory\n", "hotplug: memory\nnuma0: cpus=0,memory=512\n", "hotplug"),
             ("keyboard: pt\n", "keyboard: us\n", "keyboard"),
             ("ciuser: first.last\n", "ciuser: admin:secret\n", "ciuser"),
         ] {

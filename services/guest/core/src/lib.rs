@@ -6,6 +6,7 @@
 //! | [`command_line`] | QEMU's command line for a VM |
 //! | [`consistency`] | the changes with which a VM could not start |
 //! | [`live`] | the changes that a running VM can take |
+//! | [`new_volume`] | a repeated request for a new volume |
 //! | [`tap`], [`balloon`] | a VM's ports on the host's bridges; automatic ballooning |
 //! | [`shared_directory`] | the directories that a VM gets through virtiofs |
 //! | [`cloud_init`] | the files of a cloud-init drive |
@@ -25,6 +26,7 @@ pub mod command_line;
 pub mod consistency;
 pub mod container;
 pub mod live;
+pub mod new_volume;
 pub mod qmp;
 pub mod readiness;
 pub mod schedule;

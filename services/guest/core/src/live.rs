@@ -1,10 +1,13 @@
 //! Decides which pending changes a running VM can take, and how.
 
+use std::collections::BTreeSet;
+
 use quorate_formats::{
     guest::{
         Drive, VmConfig,
         drive::{Bus, Medium, Slot},
         network::{self, Nic},
+        references,
         settings::{self, Finding},
         values::hot_plugs,
     },
@@ -12,6 +15,8 @@ use quorate_formats::{
     syntax::property::Properties,
 };
 use quorate_types::GuestKind;
+
+use crate::command_line::{memory_mib, topology};
 
 /// How a pending change is applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +27,8 @@ pub enum Change {
     Cgroup,
     /// `balloon` or `shares`.
     Balloon,
+    /// `vcpus` or `memory`.
+    Compute,
     /// A drive has new limits, or new options that QEMU does not receive.
     Limits(Drive),
     /// A CD drive has another medium.
@@ -55,10 +62,17 @@ pub fn change_of(config: &VmConfig, key: &str) -> Option<Change> {
     let pending = config.pending();
     let (old, new) = (config.get(key), pending.get(key));
     let is_rejected = |value| settings::of_entry(GuestKind::Vm, key, value).iter().any(Finding::is_rejected);
-    if !config.pending_keys().iter().any(|one| one == key) || new.is_some_and(is_rejected) {
+    if new.is_some_and(is_rejected) {
         return None;
     }
     let allows = |feature| hot_plugs(config.get("hotplug"), feature);
+    // These need no pending change: the VM may have to return to the current value after a removal was reverted.
+    if key == "vcpus" && allows("cpu") || key == "memory" && allows("memory") {
+        return Some(Change::Compute);
+    }
+    if config.pending_keys().iter().all(|one| one != key) {
+        return None;
+    }
     if let Some(slot) = Slot::of(key) {
         let [old, new] = [old, new].map(|value| value.map(|value| Drive::parse(slot, value)).transpose());
         return of_drive(old.ok()?, new.ok()?, allows("disk"));
@@ -69,12 +83,52 @@ pub fn change_of(config: &VmConfig, key: &str) -> Option<Change> {
     }
     let has_balloon = |value: Option<&str>| value.and_then(|mib| mib.parse().ok()) != Some(0_u64);
     match key {
-        "hotplug" => Some(Change::Store),
+        // Only a start prepares a VM for these two features.
+        "hotplug" if ["cpu", "memory"].iter().all(|one| hot_plugs(old, one) == hot_plugs(new, one)) => {
+            Some(Change::Store)
+        }
         "cpulimit" | "cpuunits" => Some(Change::Cgroup),
         "shares" => Some(Change::Balloon),
         "balloon" if has_balloon(old) && has_balloon(new) => Some(Change::Balloon),
         _ => None,
     }
+}
+
+/// The order in which to apply the changes of `keys`, so that `balloon` never exceeds `memory`.
+#[must_use]
+pub fn in_order<'a>(config: &VmConfig, keys: &BTreeSet<&'a str>) -> Vec<&'a str> {
+    let needs_more_memory = config.pending().number("balloon", 0) > memory_mib(config);
+    let mut keys: Vec<&str> = keys.iter().copied().collect();
+    keys.sort_by_key(|key| *key == "balloon" && needs_more_memory);
+    keys
+}
+
+/// A configuration with the pending change of one key in effect.
+#[must_use]
+pub fn applied(config: &VmConfig, key: &str) -> VmConfig {
+    let mut next = config.clone();
+    match config.pending().get(key) {
+        Some(value) => next.set(key, value),
+        None if config.pending_keys().iter().any(|one| one == key) => drop(next.remove(key)),
+        None => {}
+    }
+    references::keep_as_unused(&mut next, &references::active(config));
+    references::drop_stale_unused(&mut next);
+    next
+}
+
+/// A configuration in which `vcpus` or `memory` is the `amount` that the VM has, and the wanted value is pending. `None` if it
+/// already says so.
+#[must_use]
+pub fn partly_applied(config: &VmConfig, key: &str, amount: u64) -> Option<VmConfig> {
+    let current = if key == "memory" { memory_mib(config) } else { topology(config).ok()?.2 };
+    let mut partial = config.clone();
+    partial.set(key, &amount.to_string());
+    match applied(config, key).get(key) {
+        Some(wanted) => partial.set_pending(key, wanted),
+        None => partial.remove_pending(key),
+    }
+    (amount != current).then_some(partial)
 }
 
 fn of_drive(old: Option<Drive>, new: Option<Drive>, may_plug: bool) -> Option<Change> {
@@ -140,6 +194,28 @@ pub fn needs_reconnect(old: &Nic, new: &Nic) -> bool {
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> VmConfig {
+        VmConfig::parse(text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn the_part_of_a_removal_that_the_guest_has_released_becomes_current() {
+        let config = parse("cores: 4\nmemory: 3072\n[PENDING]\nmemory: 1024\n");
+        let partial = partly_applied(&config, "memory", 2048).unwrap();
+        assert_eq!(partial, parse("cores: 4\nmemory: 2048\n[PENDING]\nmemory: 1024\n"));
+        assert_eq!(partly_applied(&config, "vcpus", 4), None);
+        assert_eq!(partly_applied(&config, "vcpus", 3).unwrap().pending_keys().len(), 2);
+    }
+
+    #[test]
+    fn the_balloon_grows_after_the_memory_and_shrinks_before_it() {
+        let order = |pending| {
+            let config = parse(&format!("memory: 2048\nballoon: 2000\n[PENDING]\nballoon: {pending}\n"));
+            in_order(&config, &["balloon", "memory"].into())
+        };
+        assert_eq!([order(3000), order(512)], [["memory", "balloon"], ["balloon", "memory"]]);
+    }
+
     #[test]
     fn only_what_a_running_vm_can_take_leaves_the_pending_section() {
         let (disk, nic) = ("scsi0: local:100/a.raw", "net0: virtio=BC:24:11:00:00:01,bridge=a");
@@ -166,6 +242,11 @@ mod tests {
             ("", "balloon: 0", "None"),
             ("cpulimit: 1", "delete: cpulimit", "Cgroup"),
             ("", "memory: 64", "None"),
+            ("hotplug: memory", "memory: 64", "Compute"),
+            ("hotplug: memory\ncores: 2", "vcpus: 1", "None"),
+            ("hotplug: cpu\nvcpus: 1", "delete: vcpus", "Compute"),
+            ("", "hotplug: disk,memory", "None"),
+            ("hotplug: cpu", "hotplug: cpu,disk", "Store"),
         ] {
             let config = VmConfig::parse(format!("{current}\n[PENDING]\n{pending}\n").as_bytes()).unwrap();
             let found = change_of(&config, &config.pending_keys()[0]);

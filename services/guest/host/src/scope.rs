@@ -94,6 +94,13 @@ impl Scope {
         Ok(Self::parse(&fs::read_to_string(format!("/proc/{pid}/cgroup"))?, Path::new(CGROUP_ROOT)))
     }
 
+    /// The scope that holds a container's cgroups, if any. `cgroups` is the content of `/proc/PID/cgroup`.
+    pub fn around(cgroups: &str) -> Option<Self> {
+        let scopes =
+            cgroups.lines().filter_map(|line| Some(format!("{}.scope", line.split_once(".scope/")?.0)));
+        Self::parse(&scopes.collect::<Vec<_>>().join("\n"), Path::new(CGROUP_ROOT))
+    }
+
     /// Parses `/proc/PID/cgroup`. Hierarchies that are not mounted below `root` are left out.
     fn parse(cgroups: &str, root: &Path) -> Option<Self> {
         let locate = |line: &str| {

@@ -19,7 +19,11 @@ use guestd_volumes::Volumes;
 use quorate_formats::guest::state_disk::EFI;
 use serde_json::{Value, json};
 
-use crate::{error::Error, vm::Vm};
+use crate::{
+    changes::{self, COPY_NODE},
+    error::Error,
+    vm::Vm,
+};
 
 /// How long a copy-before-write operation may delay a guest write.
 const CBW_TIMEOUT_SECONDS: u32 = 20;
@@ -33,6 +37,11 @@ const LOWER_FILTER_NODE: &str = "kept-under-";
 /// Whether a backup has nodes among these.
 pub(crate) fn is_active(nodes: &crate::replication::Nodes) -> bool {
     nodes.keys().any(|name| name.starts_with(FLEECING_NODE))
+}
+
+/// The socket of a VM's NBD server.
+pub(crate) fn socket(vm: &Vm) -> PathBuf {
+    vm.directory.join("disks.sock")
 }
 
 /// The NBD export of one disk.
@@ -80,7 +89,7 @@ pub async fn start(volumes: &Volumes, vm: &Arc<Vm>, disks: &[Disk]) -> Result<Ve
 }
 
 async fn try_start(volumes: &Volumes, vm: &Vm, disks: &[Disk]) -> Result<Vec<Export>, Error> {
-    let (socket, mut exports) = (vm.directory.join("disks.sock"), Vec::new());
+    let (socket, mut exports) = (socket(vm), Vec::new());
     for disk in disks {
         add_fleecing_image(volumes, vm, disk).await?;
         exports.push(Export {
@@ -201,15 +210,16 @@ pub async fn teardown(vm: &Vm) -> Result<(), Error> {
     let names: BTreeSet<&str> = nodes.iter().filter_map(|node| node["node-name"].as_str()).collect();
     let with_prefix =
         |kind: &'static str| names.iter().filter_map(move |name| Some((*name, name.strip_prefix(kind)?)));
-    if with_prefix(FLEECING_NODE).next().is_none() && !vm.run_state().paused_by_daemon {
+    let has_bitmap_copies = with_prefix(COPY_NODE).next().is_some();
+    if with_prefix(FLEECING_NODE).next().is_none() && !has_bitmap_copies && !vm.run_state().paused_by_daemon {
         return Ok(());
     }
     let lower = Vec::from_iter(with_prefix(LOWER_FILTER_NODE).map(|(name, _)| name.to_owned()));
-    if with_prefix(FILTER_NODE).next().is_some() || !lower.is_empty() {
+    if with_prefix(FILTER_NODE).next().is_some() || !lower.is_empty() || has_bitmap_copies {
         // Fails if the server was never started.
         let _ = vm.execute("nbd-server-stop", Value::Null).await;
     }
-    for (access, _) in with_prefix(ACCESS_NODE) {
+    for (access, _) in with_prefix(ACCESS_NODE).chain(with_prefix(COPY_NODE)) {
         vm.execute("blockdev-del", json!({ "node-name": access })).await?;
     }
     for (filter, key) in with_prefix(FILTER_NODE) {
@@ -227,12 +237,12 @@ pub async fn teardown(vm: &Vm) -> Result<(), Error> {
         vm.execute("cont", Value::Null).await?;
         vm.set_paused_by_daemon(false)?;
     }
-    // A replicated VM always waits after its shutdown, for the flush of both copies.
-    if !vm.replication.is_enabled() {
+    // A replicated VM always waits after its shutdown, for the flush of both copies, and so does one whose bitmaps are to be read.
+    if !vm.replication.is_enabled() && !vm.run_state().tracks_changes {
         vm.execute("set-action", json!({ "shutdown": "poweroff" })).await?;
     }
     vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
-    if vm.status() == "shutdown" {
+    if vm.status() == "shutdown" || changes::awaits_end(vm) {
         // The guest shut down during the backup.
         vm.terminate().await?;
     }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use guest_core::{
     balloon::Bounds,
-    command_line::{LaunchContext, Running, options_of},
+    command_line::{LaunchContext, Running, options_of, pluggable::Pluggable},
 };
 use quorate_formats::guest::{VmConfig, state_disk::TPM};
 use serde::{Deserialize, Serialize};
@@ -37,6 +37,12 @@ pub struct Hardware {
     /// Its local disks pause it after a failed write, unless they have `werror`. Release 0.2.1 did not start VMs so.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_replicable: bool,
+    /// The [`Pluggable`] hardware at its start. Release 0.2.1 started VMs without any.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pluggable: String,
+    /// The number of CPUs that were added since then without KVM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) added_cpus: Option<u64>,
 }
 
 impl Hardware {
@@ -57,13 +63,20 @@ impl Hardware {
             freezes: has_agent
                 && ["freeze-fs", "freeze-fs-on-backup", "guest-fsfreeze"].into_iter().all(may_freeze),
             is_replicable: true,
+            pluggable: running.pluggable.to_string(),
+            added_cpus: None,
         }
     }
 
-    /// The part that another QEMU needs in order to continue this VM.
+    /// The part that another QEMU needs in order to continue this VM, with the CPUs and DIMMs of its start.
     pub fn running(&self) -> Running {
         let host_mtus: BTreeMap<u32, u32> = self.host_mtus.iter().copied().collect();
-        Running { machine: self.machine.clone(), cpu: self.cpu.clone(), host_mtus }
+        Running {
+            machine: self.machine.clone(),
+            cpu: self.cpu.clone(),
+            host_mtus,
+            pluggable: Pluggable::parse(&self.pluggable),
+        }
     }
 
     pub(crate) fn balloon(&self) -> Option<Bounds> {

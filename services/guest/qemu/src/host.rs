@@ -34,6 +34,14 @@ pub fn kvm_flag() -> Option<&'static str> {
     found.filter(|_| Path::new("/dev/kvm").exists())
 }
 
+/// The width of the physical addresses of the host's CPU.
+pub(crate) fn address_bits() -> Option<u32> {
+    let processors = fs::read_to_string("/proc/cpuinfo").ok()?;
+    let (_, sizes) =
+        processors.lines().find_map(|line| line.strip_prefix("address sizes")?.split_once(':'))?;
+    sizes.split_whitespace().next()?.parse().ok()
+}
+
 /// Whether the kernel can move a virtio NIC's packets without QEMU.
 pub(crate) fn has_vhost() -> bool {
     Path::new("/dev/vhost-net").exists()

@@ -9,6 +9,7 @@
 //! | `plan.rs`, `launch.rs` | checking what a VM needs of this node; starting QEMU, paused |
 //! | `hardware.rs` | the record of the hardware that a running VM has |
 //! | `hot_plug.rs`, `parts.rs` | changes of a running VM; adding and removing QEMU's objects |
+//! | `compute.rs` | hot plug of CPUs and memory |
 //! | `bridges.rs`, `passthrough.rs` | tap devices; PCI and USB devices |
 //! | `cgroup.rs`, `huge_pages.rs` | CPU limit and weight; the host's pools of huge pages |
 //! | `efi.rs`, `tpm.rs` | UEFI variables; swtpm and its state |
@@ -16,10 +17,12 @@
 //! | `agent.rs`, `balloon.rs` | the guest agent; automatic ballooning |
 //! | `aio.rs` | the default I/O engine of a drive |
 //! | `faults.rs`, `withheld.rs` | the known faults of QEMU's releases; the options of a drive that would trigger one |
+//! | `unmap.rs` | finishing a paused guest's discards before a migration ends |
 //! | `isolation.rs` | NICs that start with their link down because of a rejected option |
 //! | `qmp.rs` | the QMP client |
 //! | `monitor.rs` | `qm monitor` |
 //! | `fleecing.rs` | point-in-time exports of a running VM's disks |
+//! | `changes.rs` | the dirty bitmaps of incremental backups |
 //! | `mirror.rs`, `write_limit.rs` | switching a disk to another image; throttling a guest that outruns the copy |
 //! | `replication/` | the block graph and the bitmaps of synchronously replicated disks; the replica's export |
 //! | `write_back.rs` | syncing the files that QEMU does not flush |
@@ -31,6 +34,8 @@ pub mod aio;
 pub mod balloon;
 pub mod bridges;
 pub mod cgroup;
+pub mod changes;
+pub mod compute;
 pub mod descriptors;
 pub mod efi;
 mod error;
@@ -51,7 +56,8 @@ pub mod plan;
 pub mod qmp;
 pub mod replication;
 mod state_file;
-mod tpm;
+pub mod tpm;
+pub mod unmap;
 mod virtiofs;
 pub mod vm;
 mod vms;

@@ -327,7 +327,7 @@ async fn wait_for(vm: &Vm, id: &str, status: &str) -> Result<Value, Error> {
 }
 
 /// Waits for the end of the job and dismisses it. Fails if the job has failed.
-async fn conclude(vm: &Vm, id: &str) -> Result<(), Error> {
+pub(crate) async fn conclude(vm: &Vm, id: &str) -> Result<(), Error> {
     let job = wait_for(vm, id, "concluded").await?;
     vm.execute("job-dismiss", json!({ "id": id })).await?;
     if job["error"].is_null() { Ok(()) } else { Err(failure(vm, &job)) }

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 use crate::vm::Vm;
 
 /// How long a guest is given to release a PCI device, and QEMU to free what that device used.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The monitor truncates a longer argument.
 const OPTIONS_MAX: usize = 1023;
 

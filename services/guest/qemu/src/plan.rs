@@ -69,6 +69,7 @@ impl Plan {
             qemu_version: qemu_version(vmid).await?,
             kvm_flag: host::kvm_flag(),
             has_vhost: host::has_vhost(),
+            address_bits: host::address_bits(),
             has_gigantic_pages: huge_pages::has_gigantic(),
             bridge_mtus: bridges::check(vmid, &nics, &settings).await?,
             pci_functions: passthrough::find(Path::new(passthrough::SYSFS), vmid, &settings)?,
@@ -76,7 +77,10 @@ impl Plan {
         };
         let directory = volumes.storages.node.guest_run_dir(vmid);
         let (efi_disk, efi_disk_is_padded) = efi_disk(volumes, vmid, &settings).await?;
-        let limited = withheld::limit(config, &mut disks).await;
+        let mut limited = withheld::limit(config, &mut disks).await;
+        if let Some(state) = &replication {
+            replication::threads::add(&mut limited, state, &host::qemu_version().await.unwrap_or_default());
+        }
         let context = LaunchContext {
             vmid,
             directory,

@@ -1,11 +1,19 @@
 //! A VM's TPM: one swtpm beside its QEMU, with the raw volume `tpmstate0` as its state file. Source: swtpm(8), swtpm_setup(8).
 //!
+//! QEMU talks to it through a [relay](quorate_tpm_relay), which lets replication begin at any time.
+//!
 //! swtpm resizes that file as it needs, and uses the beginning of a device. While the VM runs, the state also travels in QEMU's migration stream and saved memory.
 
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read as _},
-    os::unix::fs::OpenOptionsExt as _,
+    os::{
+        fd::OwnedFd,
+        unix::{
+            fs::OpenOptionsExt as _,
+            net::{UnixListener, UnixStream},
+        },
+    },
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -24,6 +32,8 @@ use quorate_formats::guest::{
     volume::Format,
 };
 use quorate_program::Program;
+use quorate_tpm_relay::PROGRAM as RELAY;
+pub use quorate_tpm_relay::used_part;
 use quorate_types::Vmid;
 use rustix::process::Signal;
 
@@ -31,6 +41,9 @@ use crate::{error::Error, launch::START_TIMEOUT};
 
 /// How long swtpm may take to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The file in the run directory of a VM that has a relay.
+const RELAY_MARK: &str = "tpm.relayed";
 
 /// The state of a TPM on this node.
 pub(crate) struct State {
@@ -86,6 +99,7 @@ pub(crate) async fn start(
         .mode(0o600)
         .open(&log)
         .map_err(|error| error.to_string())?;
+    let relay_output = output.try_clone().map_err(|error| error.to_string())?;
     let mut command = scope.command("swtpm");
     command.args(["socket", "--daemon", "--terminate", "--ctrl", &RuntimeFiles(directory).tpm_mark()]);
     command.args(["--tpmstate", &format!("backend-uri={},mode=0600", state.uri())]);
@@ -93,11 +107,29 @@ pub(crate) async fn start(
     command.args(["--log", &format!("file={}", log.display())]).args(state.is_v2.then_some("--tpm2"));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(output).kill_on_drop(true);
     match tokio::time::timeout(START_TIMEOUT, command.status()).await {
-        Ok(Ok(status)) if status.success() => Ok(()),
+        Ok(Ok(status)) if status.success() => start_relay(state, scope, directory, relay_output)
+            .map_err(|error| format!("cannot run {RELAY}: {error}; reinstall Quorate")),
         Ok(Ok(_)) => Err(format!("swtpm failed: {}", fs::read_to_string(log).unwrap_or_default().trim())),
         Ok(Err(error)) => Err(format!("cannot run swtpm: {error}; is the package swtpm installed?")),
         Err(_) => Err(format!("swtpm did not start within {} s", START_TIMEOUT.as_secs())),
     }
+}
+
+/// Connects a relay to swtpm, and gives it swtpm's socket path. It exits when swtpm does.
+fn start_relay(state: &State, scope: &NewScope, directory: &Path, log: File) -> io::Result<()> {
+    let socket = RuntimeFiles(directory).tpm();
+    let swtpm = UnixStream::connect(&socket)?;
+    fs::remove_file(&socket)?;
+    let listener = UnixListener::bind(&socket)?;
+    let mut command = scope.command(std::env::current_exe()?.with_file_name(RELAY));
+    command.arg(directory).arg(&state.path).process_group(0);
+    command.stdin(OwnedFd::from(listener)).stdout(OwnedFd::from(swtpm)).stderr(log).spawn()?;
+    fs::write(directory.join(RELAY_MARK), "")
+}
+
+/// Whether the TPM of the VM with this run directory has a relay. Release 0.2.1 started none.
+pub fn has_relay(directory: &Path) -> bool {
+    directory.join(RELAY_MARK).exists()
 }
 
 /// Whether a state file lacks the magic number with which swtpm begins it.

@@ -72,6 +72,9 @@ pub struct RunState {
     /// By disk: the first request that failed and was not retried.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub io_errors: BTreeMap<String, String>,
+    /// Its disks may have the [bitmaps of a backup](crate::changes), so QEMU waits after the guest's shutdown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tracks_changes: bool,
 }
 
 /// By key: the value whose device is being added, if the change has reached that step.
@@ -110,6 +113,8 @@ pub struct Vm {
     pub(crate) syncing: Mutex<BTreeMap<PathBuf, std::fs::File>>,
     /// Its synchronously replicated disks.
     pub replication: Replication,
+    /// The bitmaps of its backups, as they were read before it quit.
+    pub(crate) last_changes: tokio::sync::Mutex<Option<crate::changes::LastReading>>,
     hardware: Mutex<Option<Hardware>>,
     run_state: Mutex<RunState>,
     status: Mutex<String>,
@@ -144,6 +149,7 @@ impl Vm {
             consoles: Slots::default(),
             agent: tokio::sync::Mutex::new(()),
             syncing: Mutex::default(),
+            last_changes: tokio::sync::Mutex::default(),
             hardware: Mutex::new(hardware),
             run_state: Mutex::new(run_state),
             status: Mutex::default(),
@@ -180,7 +186,9 @@ impl Vm {
     /// The hardware that another QEMU needs in order to continue this VM.
     pub async fn running(&self) -> Result<Running, Error> {
         if let Some(hardware) = self.hardware() {
-            return Ok(hardware.running());
+            let failed = |reason| Error::Qemu { vmid: self.vmid.get(), reason };
+            let pluggable = crate::compute::current(self).await.map_err(failed)?;
+            return Ok(Running { pluggable, ..hardware.running() });
         }
         let response = self.execute("qom-get", json!({ "path": "/machine", "property": "type" })).await?;
         let name = response.as_str().unwrap_or_default();
@@ -335,6 +343,13 @@ impl Vm {
         save_run_state(&self.directory, &run_state)
     }
 
+    /// Persists [`RunState::tracks_changes`].
+    pub(crate) fn set_tracks_changes(&self) -> Result<(), Error> {
+        let mut run_state = self.run_state.lock();
+        run_state.tracks_changes = true;
+        save_run_state(&self.directory, &run_state)
+    }
+
     /// Persists whether fencing has paused the VM.
     pub fn set_suspended_from(&self, from: Option<SuspendedFrom>) -> Result<(), Error> {
         let mut run_state = self.run_state.lock();
@@ -366,6 +381,8 @@ impl Vm {
         self.expect_exit();
         if RuntimeFiles(&self.directory).frozen().exists() {
             kill_vm(&self.directory, "it was stopped while it was suspended");
+        } else {
+            Box::pin(crate::changes::read_last(self)).await;
         }
         let quits = async {
             let _ = self.qmp.execute("quit", Value::Null, false, QUICK_TIMEOUT).await;

@@ -62,6 +62,7 @@ pub mod vm {
     pub use crate::sync::{
         control::{LaunchPermit, Purpose, permit_launch},
         driver::{exited, supervise},
+        gates::resume_gates,
     };
 }
 
@@ -69,7 +70,7 @@ pub mod vm {
 pub mod snapshot {
     pub use crate::{
         scheduled::owner::{before_snapshot_deletion as before_deletion, check_snapshot as check_usable},
-        sync::ops::snapshot::{create, delete, prepare},
+        sync::ops::snapshot::{Change, check_rollback, delete},
     };
 }
 

@@ -245,6 +245,9 @@ async fn execute(
                     mirror::begin(&vm, arguments).await.map_err(|error| reject(error.into()))?;
                     return Ok(serde_json::json!({}));
                 }
+                if execute == "migrate-continue" {
+                    guestd_qemu::unmap::finish(&vm.qmp).await?;
+                }
                 flush::before_command(&guests, &vm, &execute).await.map_err(reject)?;
                 let value = connection.execute(&execute, arguments, oob, timeout).await?;
                 flush::after_command(&guests, &vm, &execute).await.map_err(reject)?;

@@ -11,7 +11,7 @@
 //! | [`Volumes`] | `volume/` | the active volumes and blocked opens |
 //! | [`Contents`] | `content/` | uploads, downloads and temporary files |
 //!
-//! [`block`], [`state_file`] and [`subvolume`] copy data, and have no state.
+//! [`block`], [`state_file`] and [`subvolume`] copy data, and have no state. [`witness`] shows that a volume is unchanged.
 //!
 //! Locks are taken in this order: the guest lock, the close of a volume, a thread of its storage, the storage's cluster lock.
 
@@ -27,11 +27,12 @@ pub mod subvolume;
 #[cfg(test)]
 mod testing;
 mod volume;
+pub mod witness;
 
 pub use quorate_storage::tracking;
 
 pub use self::{
-    content::{Contents, scratch::ScratchFile},
+    content::{Contents, scratch::ScratchFile, vault::Vault},
     error::Error,
     journal::{Entry, Journal, operation::Operation},
     node::{Node, Placement, digest},

@@ -49,7 +49,7 @@ use std::sync::Arc;
 use quorate_formats::storage::{Storage, StorageKind};
 
 pub use crate::{
-    dir::{check_file, location::Location},
+    dir::{check_file, location::Location, memory as qcow2_memory, snapshots::snapshot_as_image},
     error::Error,
     host::{ClusterLock, Host, LOCK_VALIDITY},
     plugin::{Image, Name, Observer, Plugin, Revision, SnapshotAction, Space, Transfer, Usage},

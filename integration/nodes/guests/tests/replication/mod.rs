@@ -1,5 +1,6 @@
 //! Disk replication between real nodes, each with its own `local` storage.
 
+mod catch_up;
 mod copies;
 mod faults;
 mod fixture;
@@ -12,5 +13,7 @@ mod migrations;
 mod model;
 mod operations;
 mod protection;
+mod snapshots;
+mod state_disks;
 mod synchronous;
 mod votes;

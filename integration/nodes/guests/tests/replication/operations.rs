@@ -34,8 +34,7 @@ async fn operations_keep_the_replica_true_or_are_rejected() {
                 migrations_in_quick_succession_leave_no_volume_behind,
                 a_backup_survives_the_replica_and_is_restored_over_the_vm,
                 verify_finds_a_damaged_replica_and_no_other_difference,
-                the_replica_gets_changed_uefi_variables_at_once,
-                the_state_of_a_tpm_needs_an_acceptance_and_reaches_the_replica,
+                doctor_names_an_edit_by_hand_that_would_prevent_a_start,
             ]
         );
     }
@@ -52,7 +51,6 @@ async fn a_change_of_the_disks_reaches_the_replica_or_is_rejected(lab: &Lab) {
         "disk unlink 100 --idlist virtio0 --force",
         &format!("set 100 --virtio0 {boot},cache=unsafe"),
         &format!("set 100 --virtio0 {boot},replicate=0"),
-        "disk move 100 virtio0 local --format qcow2",
     ] {
         refused(first, &words(line), "REPLICATION_UNSUPPORTED").await;
     }
@@ -62,12 +60,7 @@ async fn a_change_of_the_disks_reaches_the_replica_or_is_rejected(lab: &Lab) {
     qm_line(first, "set 100 --name renamed").await;
 
     qm_line(first, "stop 100").await;
-    for line in [
-        "template 100",
-        "set 100 --template 1",
-        "set 100 --ide0 local:0.004",
-        "disk move 100 virtio0 local --format qcow2",
-    ] {
+    for line in ["template 100", "set 100 --template 1", "set 100 --ide0 local:0.004"] {
         refused(first, &words(line), "REPLICATION_UNSUPPORTED").await;
     }
     refused(first, &["create", "111", "--virtio0", &boot], "REPLICATION_UNSUPPORTED").await;
@@ -88,9 +81,12 @@ async fn a_change_of_the_disks_reaches_the_replica_or_is_rejected(lab: &Lab) {
     }
     cli::done(first, &["cfg", "mv", &there, &here]).await;
 
+    // An active job would catch up at once.
+    run_ok(first, "pvesr", &["disable", "100-0"]).await;
     qm_line(first, "set 100 --virtio1 local:0.004").await;
     let changed = record(first, "100").await;
     assert_eq!((changed.state, changed.volumes.len(), changed.is_partial), (State::Stale, 2, true));
+    run_ok(first, "pvesr", &["enable", "100-0"]).await;
     start(first, "100").await;
     write(first, "100", "virtio1", 3, 9).await;
     assert_protected(first, second, "100").await;
@@ -211,8 +207,10 @@ async fn a_backup_survives_the_replica_and_is_restored_over_the_vm(lab: &Lab) {
     assert_protected(first, second, "100").await;
 
     qm_line(first, "stop 100").await;
+    run_ok(first, "pvesr", &["disable", "100-0"]).await;
     run_ok(first, "qmrestore", &[&archive, "100", "--force"]).await;
     assert_eq!(record(first, "100").await.state, State::Stale);
+    run_ok(first, "pvesr", &["enable", "100-0"]).await;
     start(first, "100").await;
     assert_protected(first, second, "100").await;
     assert_block(second, &volume(first, "100", "virtio0").await, 131, 1);
@@ -246,6 +244,7 @@ async fn verify_finds_a_damaged_replica_and_no_other_difference(lab: &Lab) {
         if is_stopped {
             qm_line(first, "stop 103").await;
             run_ok(second, "pvesr", &["verify", "103-0"]).await;
+            run_ok(first, "pvesr", &["disable", "103-0"]).await;
         }
         let generation = record(first, "103").await.generation;
         damage();
@@ -257,7 +256,7 @@ async fn verify_finds_a_damaged_replica_and_no_other_difference(lab: &Lab) {
         assert!(record(first, "103").await.generation > generation);
         if is_stopped {
             run_refused(first, "pvesr", &["verify", "103-0"], "REPLICA_NOT_CURRENT").await;
-            start(first, "103").await;
+            run_ok(first, "pvesr", &["enable", "103-0"]).await;
         }
         assert_protected(first, second, "103").await;
     }
@@ -319,90 +318,23 @@ async fn a_forced_promotion_keeps_the_former_primarys_copy() {
     assert_block(first, &boot, 100, 1);
 }
 
-async fn the_replica_gets_changed_uefi_variables_at_once(lab: &Lab) {
-    if !crate::firmware::has_firmware() {
-        return;
-    }
+async fn doctor_names_an_edit_by_hand_that_would_prevent_a_start(lab: &Lab) {
     let (first, second) = (lab.node(1), lab.node(2));
     create(first, "104", second).await;
-    // Frozen, its firmware changes nothing by itself.
-    let uefi = "set 104 --memory 128 --bios ovmf --efidisk0 local:0,efitype=4m --freeze 1";
-    let why = refused(first, &words(uefi), "REPLICATION_UNSUPPORTED").await;
-    assert!(why.contains("efidisk0") && why.contains("--async-efi-tpm"), "{why}");
-    run_ok(first, "pvesr", &words("update 104-0 --async-efi-tpm")).await;
-    qm_line(first, uefi).await;
-    let withdrawn = guest_tests::run(first, "pvesr", &words("update 104-0 --async-efi-tpm 0")).await;
-    assert!(!withdrawn.ok && withdrawn.err.contains("efidisk0"), "{withdrawn:?}");
-    qm_line(first, "start 104").await;
-    wait_for(first, "104", State::Current).await;
-
-    // An edit by hand would keep the VM from starting after a failover.
-    let jobs = cli::done(first, &["cfg", "get", "replication.cfg"]).await;
-    cli::put(first, "replication.cfg", &jobs.replace("async-efi-tpm 1", "async-efi-tpm 0")).await;
+    start(first, "104").await;
+    let file = "nodes/hp1/qemu-server/104.conf";
+    let config = cli::done(first, &["cfg", "get", file]).await;
+    cli::put(first, file, &config.replace("cache=writethrough", "cache=unsafe")).await;
     wait::until("doctor names the disk", async || {
         let report = cli::pvecm(first, &["doctor"]).await.out;
-        if report.contains("job 104-0 cannot run: ") && report.contains("efidisk0") {
+        if report.contains("job 104-0 cannot run: ") && report.contains("virtio0") {
             Ok(())
         } else {
             Err(report)
         }
     })
     .await;
-    cli::put(first, "replication.cfg", &jobs).await;
+    cli::put(first, file, &config).await;
     wait_for(first, "104", State::Current).await;
-
-    let variables = volume(first, "104", "efidisk0").await;
-    let change = async |byte: u8| {
-        let line = format!("qemu-io drive-efidisk0 \"write -q -P {byte} {BLOCK} {BLOCK}\"");
-        assert_eq!(done(first, &["monitor", "104", &line]).await.trim(), "");
-    };
-    // Two changes in a row cannot both be due to the periodic flush.
-    for byte in [1, 2] {
-        change(byte).await;
-        wait::within("the replica has the change", std::time::Duration::from_secs(10), async || {
-            let copy = fs::read(path(second, &variables)).expect("a replica");
-            if copy[BLOCK..][..BLOCK] == [byte; BLOCK] { Ok(()) } else { Err("it has not") }
-        })
-        .await;
-    }
-
-    // A replica that cannot receive a change is no longer current. The supervisor would replace a stopped guestd.
-    let signal = |signal| {
-        for daemon in ["quorate-node", "guestd"] {
-            kill(Pid::from_raw(second.pid(daemon).expect("it runs")), signal).expect("it is ours");
-        }
-    };
-    signal(Signal::SIGSTOP);
-    change(4).await;
-    wait_for(first, "104", State::Stale).await;
-    signal(Signal::SIGCONT);
-    wait_for(first, "104", State::Current).await;
-    assert_block(second, &variables, 1, 4);
-
-    // Nor is one that cannot store it.
-    let copy = path(second, &variables);
-    fs::remove_file(&copy).and_then(|()| fs::create_dir(&copy)).expect("our file");
-    change(3).await;
-    wait_for(first, "104", State::Stale).await;
-    fs::remove_dir(&copy).expect("our directory");
     destroy(first, "104").await;
-}
-
-async fn the_state_of_a_tpm_needs_an_acceptance_and_reaches_the_replica(lab: &Lab) {
-    if !crate::firmware::has_firmware() {
-        return;
-    }
-    let (first, second) = (lab.node(1), lab.node(2));
-    create(first, "105", second).await;
-    let tpm = "set 105 --tpmstate0 local:1,version=v2.0";
-    let why = refused(first, &words(tpm), "REPLICATION_UNSUPPORTED").await;
-    assert!(why.contains("tpmstate0") && why.contains("--async-efi-tpm"), "{why}");
-    run_ok(first, "pvesr", &words("update 105-0 --async-efi-tpm")).await;
-    qm_line(first, tpm).await;
-    start(first, "105").await;
-    qm_line(first, "stop 105").await;
-    assert_protected(first, second, "105").await;
-    let state = fs::read(path(second, &volume(first, "105", "tpmstate0").await)).expect("a replica");
-    assert!(state.windows(13).any(|it| it == b"swtpm-localca"), "the copy lacks the TPM's certificate");
-    qm_line(first, "destroy 105").await;
 }

@@ -100,8 +100,8 @@ fn both_copies_take_a_snapshot_and_either_rolls_back(cluster: &Cluster) {
     wait_for(cluster, 100, "current");
 
     cluster.write(1, 100, "scsi0", "2M", 1);
-    let error = cluster.try_on(1, "qm snapshot 100 warm --vmstate 1").expect_err("it is rejected");
-    assert!(error.contains("cannot include its memory"), "{error}");
+    cluster.on(1, "qm snapshot 100 warm --vmstate 1");
+    wait_for(cluster, 100, "current");
     cluster.on(1, "qm snapshot 100 both");
     cluster.write(1, 100, "scsi0", "2M", 2);
     assert_both_hold("snap_vm-100-disk-0_both", 1);
@@ -109,15 +109,16 @@ fn both_copies_take_a_snapshot_and_either_rolls_back(cluster: &Cluster) {
 
     cluster.on(1, "qm stop 100");
     cluster.on(1, "qm migrate 100 hp2");
-    let error = cluster.try_on(2, "qm rollback 100 early").expect_err("it is rejected");
-    assert!(error.contains("it has no snapshot 'early'"), "{error}");
+    cluster.on(2, "qm rollback 100 early");
+    cluster.on(2, "qm rollback 100 warm");
     cluster.on(2, "qm rollback 100 both --start");
     wait_for(cluster, 100, "current");
     assert_both_hold("vm-100-disk-0", 1);
 
-    for name in ["both", "early"] {
+    for name in ["both", "early", "warm"] {
         cluster.on(2, &format!("qm delsnapshot 100 {name}"));
     }
-    assert!(!lvm("lvs --noheadings -o name nearvg farvg").contains("snap_"));
+    let left = lvm("lvs --noheadings -o name nearvg farvg");
+    assert!(!left.contains("snap_") && !left.contains("memory"), "{left}");
     cluster.on(2, "qm stop 100");
 }

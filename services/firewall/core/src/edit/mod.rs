@@ -140,6 +140,7 @@ impl Edit {
         match operation {
             Add => {
                 let text = format_unique(section, None, &fields)?;
+                self.check_not_repeated(section, &text, comment.unwrap_or_default())?;
                 let index = slot(document, section, self.position.unwrap_or(usize::MAX));
                 document.insert(index, &text, comment.unwrap_or_default());
             }
@@ -178,6 +179,21 @@ impl Edit {
             }
         }
         Ok(())
+    }
+
+    /// Rejects a rule that the same edit has just added, as after a lost response. Rules have no name, so their place serves as
+    /// one. With a digest, the sender has seen that rule.
+    fn check_not_repeated(&self, section: &Section, text: &str, comment: &str) -> Result<(), EditError> {
+        let last = section.entries.len().saturating_sub(1);
+        let position = self.position.unwrap_or(last).min(last);
+        match section.entries.get(position) {
+            Some(entry)
+                if self.digest.is_empty() && entry.text == text && get(&entry.fields, COMMENT) == comment =>
+            {
+                Err(EditError::Exists(format!("the same rule at position {position}")))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn clean_fields(&self) -> Result<Fields, EditError> {

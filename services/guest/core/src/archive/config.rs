@@ -37,7 +37,7 @@ const MAP: &str = "#qmdump#map:";
 /// Lines of an archive that are no description.
 const REMARK: &str = "#qmdump#";
 /// Keys that belong to a guest's life on its node, not to the guest.
-const RUNTIME_KEYS: [&str; 10] = [
+const RUNTIME_KEYS: [&str; 11] = [
     "lock",
     "migrationid",
     "parent",
@@ -47,6 +47,7 @@ const RUNTIME_KEYS: [&str; 10] = [
     "runningmachine",
     "runningcpu",
     "running-nets-host-mtu",
+    "running-hotplug",
     "digest",
 ];
 /// Keys whose values stand on QEMU's command line as they are: only those that could be set here.

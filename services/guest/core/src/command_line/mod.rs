@@ -9,6 +9,7 @@
 //! | `running.rs` | what a running VM keeps across live migration and saved memory |
 //! | `machine.rs`, `pci.rs` | machine type, clock and SMBIOS; buses and addresses |
 //! | `cpu.rs`, `memory.rs` | CPU model and flags; topology and NUMA |
+//! | `pluggable.rs` | the CPUs and DIMMs that a running VM can gain or lose |
 //! | `drives.rs`, `nics.rs`, `boot.rs` | drives, NICs and the boot order |
 //! | `firmware.rs`, `devices.rs`, `passthrough.rs` | OVMF and TPM; display and small devices; devices of the host |
 //! | `replication.rs` | the block nodes of synchronously replicated disks |
@@ -28,6 +29,7 @@ mod nics;
 pub mod parts;
 mod passthrough;
 mod pci;
+pub mod pluggable;
 pub mod replication;
 mod running;
 #[cfg(test)]
@@ -53,7 +55,7 @@ use quorate_formats::{
 use quorate_types::Vmid;
 
 pub(crate) use self::memory::{check_huge_pages, topology};
-use self::{boot::BootOrder, line::Options, machine::Machine};
+use self::{boot::BootOrder, line::Options, machine::Machine, pluggable::Pluggable};
 pub use self::{
     drives::{check_drives, no_throttle, throttle},
     line::Line,
@@ -98,6 +100,8 @@ pub struct Host {
     pub kvm_flag: Option<&'static str>,
     /// `/dev/vhost-net` exists.
     pub has_vhost: bool,
+    /// The width of its CPU's physical addresses, if that is known.
+    pub address_bits: Option<u32>,
     /// It has huge pages of 1 GiB.
     pub has_gigantic_pages: bool,
     /// The MTU of each of the VM's bridges.
@@ -312,13 +316,14 @@ fn add_hardware(
         None => cpu::option(vm)?,
     };
     line.add("cpu", "-cpu", &cpu);
-    let huge_pages = memory::add(vm, line)?;
+    let pluggable = Pluggable::of(vm, &cpu)?;
+    let huge_pages = memory::add(vm, pluggable, line)?;
     pci::add_buses(vm, line);
     devices::add(vm, line);
     passthrough::add(vm, line)?;
     drives::add(vm, line);
     let host_mtus = nics::add(vm, line)?;
-    Ok((Running { machine: vm.machine.to_string(), cpu: Some(cpu), host_mtus }, huge_pages))
+    Ok((Running { machine: vm.machine.to_string(), cpu: Some(cpu), host_mtus, pluggable }, huge_pages))
 }
 
 /// Whether a boolean option is set and true.

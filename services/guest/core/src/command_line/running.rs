@@ -1,7 +1,7 @@
 //! The hardware that a start derives from more than the VM's configuration.
 //!
 //! It must not change while the VM's memory lives on, so it is written to the configuration that a migration target receives,
-//! and to a snapshot with memory. The keys are those of Proxmox VE.
+//! and to a snapshot with memory. The keys are those of Proxmox VE, except for `running-hotplug`.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,12 @@ use quorate_formats::{
     syntax::property,
 };
 
+use super::Pluggable;
+
 const MACHINE: &str = "runningmachine";
 const CPU: &str = "runningcpu";
 const HOST_MTUS: &str = "running-nets-host-mtu";
+const PLUGGABLE: &str = "running-hotplug";
 
 /// The hardware of a running VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,11 +26,13 @@ pub struct Running {
     pub cpu: Option<String>,
     /// The MTU that was announced to each virtio NIC on a bridge, by its number; 0 for none.
     pub host_mtus: BTreeMap<u32, u32>,
+    /// Its CPUs and DIMMs. They differ from the configuration while a change is incomplete.
+    pub pluggable: Pluggable,
 }
 
 impl Running {
     /// The keys that hold it.
-    pub const KEYS: [&str; 3] = [MACHINE, CPU, HOST_MTUS];
+    pub const KEYS: [&str; 4] = [MACHINE, CPU, HOST_MTUS, PLUGGABLE];
 
     /// Reads it from a snapshot, or from the configuration of a migration source.
     #[must_use]
@@ -39,6 +44,7 @@ impl Running {
             machine: config.get(MACHINE)?.to_owned(),
             cpu: config.get(CPU).map(str::to_owned),
             host_mtus: host_mtus.collect(),
+            pluggable: Pluggable::parse(config.get(PLUGGABLE).unwrap_or_default()),
         })
     }
 
@@ -46,7 +52,12 @@ impl Running {
     pub fn write(&self, config: &mut VmConfig) {
         let mtus: Vec<String> =
             self.host_mtus.iter().map(|(number, mtu)| format!("net{number}={mtu}")).collect();
-        let values = [self.machine.clone(), self.cpu.clone().unwrap_or_default(), mtus.join(",")];
+        let values = [
+            self.machine.clone(),
+            self.cpu.clone().unwrap_or_default(),
+            mtus.join(","),
+            self.pluggable.to_string(),
+        ];
         for (key, value) in Self::KEYS.into_iter().zip(values) {
             if value.is_empty() { drop(config.remove(key)) } else { config.set(key, &value) }
         }

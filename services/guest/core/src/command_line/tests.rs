@@ -13,7 +13,7 @@ fn parse(text: &str) -> VmConfig {
 }
 
 /// A node with QEMU 10.0 and KVM, on which every image and device exists.
-fn context(config: &VmConfig) -> LaunchContext {
+pub(super) fn context(config: &VmConfig) -> LaunchContext {
     let image = |path, format, access| Image {
         path,
         format,
@@ -42,6 +42,7 @@ fn context(config: &VmConfig) -> LaunchContext {
             qemu_version: (10, 0),
             kvm_flag: Some("vmx"),
             has_vhost: true,
+            address_bits: Some(46),
             has_gigantic_pages: true,
             bridge_mtus: [("jumbo".to_owned(), 9000)].into(),
             pci_functions: (0..16).map(|index| (format!("hostpci{index}"), functions(index))).collect(),

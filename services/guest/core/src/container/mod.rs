@@ -3,6 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `settings.rs` | LXC's configuration file |
+//! | `limits.rs` | the limits of its memory and CPUs |
 //! | `id_map.rs` | [`IdMap`]: the host's IDs of a container's users and groups |
 //! | `device.rs`, `mknod.rs` | devices of the host; the device nodes that a container may create |
 //! | `setup/` | the files that are written into a container |
@@ -15,6 +16,7 @@
 pub mod copy;
 mod device;
 mod id_map;
+pub mod limits;
 pub mod log;
 pub mod mknod;
 mod settings;

@@ -13,14 +13,11 @@ use quorate_formats::{
 };
 use quorate_types::Vmid;
 
-use super::{Device, DeviceNode, IdMap, id_map, mknod, setup};
+use super::{Device, DeviceNode, IdMap, id_map, limits, mknod, setup};
 
 /// Memory in MiB if the configuration does not say. Source: pct.conf.
 pub const MEMORY: u64 = 512;
 
-const MIB: u64 = 1 << 20;
-/// The period of the kernel's CPU limit, in microseconds.
-const PERIOD: u64 = 100_000;
 /// The character devices that LXC's `common.conf` allows.
 const COMMON_DEVICES: [&str; 10] =
     ["1:3", "1:5", "1:7", "1:8", "1:9", "5:0", "5:1", "5:2", "136:*", "10:229"];
@@ -81,7 +78,9 @@ pub fn settings(vmid: Vmid, config: &VmConfig, host: &Host) -> Result<String, Ke
     if let Some(parent) = &host.cgroup {
         lines.add("cgroup.dir", parent);
     }
-    limits(config, host, &mut lines);
+    for limit in limits::of(config, host.has_cgroup1, &host.cpus) {
+        limit.value.iter().for_each(|value| lines.add(&limit.lxc_key(host.has_cgroup1), value));
+    }
     let nics = Interface::all(config)?;
     for nic in &nics {
         for (key, value) in nic_settings(vmid, nic, host)? {
@@ -186,39 +185,6 @@ fn features(config: &VmConfig, host: &Host, lines: &mut Lines) {
     }
     if seccomp_rules(config).is_some() {
         lines.add("seccomp.profile", host.directory.join("seccomp").display());
-    }
-}
-
-fn limits(config: &VmConfig, host: &Host, lines: &mut Lines) {
-    let memory = config.number("memory", MEMORY).saturating_mul(MIB);
-    let cores = config.get("cores").filter(|_| host.cpus.is_empty());
-    let shares = [cores, config.get("cpulimit")].into_iter().flatten().filter_map(keys::cpu_limit);
-    let share = shares.filter(|share| *share > 0.0).reduce(f64::min);
-    let quota = share.map(|share| (share * PERIOD as f64).max(1000.0) as u64);
-    let weight = config.get("cpuunits").and_then(|weight| weight.parse::<u64>().ok());
-    let cpus: Vec<String> = host.cpus.iter().map(ToString::to_string).collect();
-    let cpus = (!cpus.is_empty()).then(|| cpus.join(","));
-    let text = |number: u64| number.to_string();
-    let settings = if host.has_cgroup1 {
-        vec![
-            ("cgroup.memory.limit_in_bytes", Some(text(memory))),
-            ("cgroup.cpu.cfs_quota_us", quota.map(text)),
-            ("cgroup.cpu.shares", weight.map(|weight| text(weight.max(2)))),
-            ("cgroup.cpuset.cpus", cpus),
-        ]
-    } else {
-        vec![
-            ("cgroup2.memory.max", Some(text(memory))),
-            // Reclaim starts before the limit, at which processes are killed.
-            ("cgroup2.memory.high", Some(text(memory - (memory / 128).min(128 * MIB)))),
-            ("cgroup2.memory.swap.max", Some(text(config.number("swap", MEMORY).saturating_mul(MIB)))),
-            ("cgroup2.cpu.max", quota.map(|quota| format!("{quota} {PERIOD}"))),
-            ("cgroup2.cpu.weight", weight.map(|weight| text(weight.clamp(1, 10_000)))),
-            ("cgroup2.cpuset.cpus", cpus),
-        ]
-    };
-    for (key, value) in settings {
-        value.into_iter().for_each(|value| lines.add(key, value));
     }
 }
 

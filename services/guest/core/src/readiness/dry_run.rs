@@ -27,6 +27,7 @@ pub(super) fn check_vm(vmid: Vmid, config: &VmConfig, cpu_models: String) -> Res
         qemu_version: QEMU_VERSION,
         kvm_flag: Some("vmx"),
         has_vhost: true,
+        address_bits: None,
         has_gigantic_pages: true,
         bridge_mtus: nics.iter().filter_map(|nic| Some((nic.bridge.clone()?, MTU))).collect(),
         pci_functions: devices.map(|(key, _)| (key.to_owned(), vec!["0000:01:00.0".to_owned()])).collect(),

@@ -1,6 +1,7 @@
 //! The `qemu-storage-daemon` that exports a replica's volumes over NBD with TLS-PSK. It outlives guestd.
 //!
-//! It takes no image locks, because a live migration opens the same volumes in a QEMU.
+//! It takes no image locks, because a live migration opens the same volumes in a QEMU. It caches the tables of a qcow2 image, so
+//! it opens one only when nothing else writes to it, and is flushed before it is killed.
 
 use std::{
     fs,
@@ -13,24 +14,37 @@ use std::{
 use guest_core::command_line::{Aio, Image, replication::Endpoint};
 use guestd_host::{process::Process, run_dir};
 use quorate_daemon::{atomic_file::AtomicWrite, scoped::ScopedIp};
-use quorate_formats::replication::EXPORT_PORTS;
+use quorate_formats::{guest::volume::Format as ImageFormat, replication::EXPORT_PORTS};
+use quorate_program::Program;
 use quorate_state::Format;
 use replication_core::VolumeIdentity;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::{process::Command, time::timeout};
 
-use crate::{launch::START_TIMEOUT, leftover, state_file, vm::tail};
+use super::client;
+use crate::{faults::Fault, host, launch::START_TIMEOUT, leftover, qmp::Qmp, state_file, vm::tail};
 
 const PROGRAM: &str = "qemu-storage-daemon";
 /// The file with the [`Description`].
 pub const FILE: &str = "export.json";
 /// How long a killed process may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the flush before a kill may take.
+const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a command may take. The deletion of a snapshot reads all its tables.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+// These names must not change: a later guestd finds the socket and the nodes by them.
+const MONITOR: &str = "export.qmp";
+const IMAGE_PREFIX: &str = "image-";
 /// How often a port is chosen, if another process takes it first.
 const PORT_ATTEMPTS: usize = 8;
 /// A pre-shared key rules out AES-256 in TLS 1.3. GnuTLS would fall back to ChaCha20, which is several times slower than AES-128.
 const TLS_PRIORITY: &str = "NORMAL:-CHACHA20-POLY1305";
+/// QEMU's NBD server allocates a buffer for each request. By default, glibc returns a large one to the kernel at once, and the page
+/// faults of the next cost as much as all other work on a large write.
+pub(super) const KEEP_BUFFERS: [(&str, &str); 2] =
+    [("MALLOC_MMAP_THRESHOLD_", "16777216"), ("MALLOC_TRIM_THRESHOLD_", "67108864")];
 /// The group `ffdhe2048` of RFC 7919. Without such a file, QEMU searches for a prime at each start, for up to many seconds.
 const DH_PARAMETERS: &str = "\
 -----BEGIN DH PARAMETERS-----
@@ -52,6 +66,14 @@ pub struct Disk {
     pub image: Image,
     /// The size of its export; the volume may be larger.
     pub bytes: u64,
+    /// The source of a live migration still writes to it. A qcow2 image then stays closed until [`Export::open_deferred`].
+    pub is_in_use: bool,
+}
+
+impl Disk {
+    fn is_deferred(&self) -> bool {
+        self.is_in_use && self.image.format == ImageFormat::Qcow2
+    }
 }
 
 /// The content of [`FILE`].
@@ -63,6 +85,9 @@ pub struct Description {
     pub keys: Vec<String>,
     /// The replica's volumes.
     pub volumes: VolumeIdentity,
+    /// The node of each qcow2 image that was in use at the start, and the node above it once it is open.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    deferred: Vec<[Value; 2]>,
 }
 
 /// An export process.
@@ -96,13 +121,40 @@ fn remove(directory: &Path) {
     }
 }
 
-fn node(disk: &Disk) -> Value {
+/// The node that has the content of a disk's volume. Without `may_discard`, a qcow2 image frees no cluster.
+fn content(disk: &Disk, may_discard: bool) -> Value {
     let image = Image { uses_locks: false, ..disk.image.clone() };
     let mut file = image.protocol_node();
     file["cache"] = json!({ "direct": image.is_direct });
     // Requests in an `io_uring` can outlive their process.
     file["aio"] = if image.aio == Aio::Native && image.is_direct { "native" } else { "threads" }.into();
-    let volume = json!({ "driver": "raw", "size": disk.bytes, "discard": "unmap", "file": file });
+    if image.format != ImageFormat::Qcow2 {
+        return file;
+    }
+    // With lazy refcounts, a kill would leave an image that needs a repair.
+    json!({
+        "driver": "qcow2", "node-name": format!("{IMAGE_PREFIX}{}", disk.key), "file": file, "lazy-refcounts": false,
+        "discard": if may_discard { "unmap" } else { "ignore" },
+    })
+}
+
+/// The node that limits `content` to the size of the disk.
+fn limited(disk: &Disk, content: &Value) -> Value {
+    let name = format!("volume-{}", disk.key);
+    json!({ "driver": "raw", "node-name": name, "size": disk.bytes, "discard": "unmap", "file": content })
+}
+
+/// Fails if a program has a qcow2 image open for writing, such as a `qemu-img` that an earlier guestd has left behind.
+async fn check_idle(image: &Image) -> Result<(), String> {
+    let info =
+        Program::new("qemu-img", "qemu-utils").args(["info", "-f", "qcow2", &image.path.to_string_lossy()]);
+    info.run().await.map(drop).map_err(|error| error.to_string())
+}
+
+fn node(disk: &Disk, may_discard: bool) -> Value {
+    let content =
+        if disk.is_deferred() { super::graph::placeholder(disk.bytes) } else { content(disk, may_discard) };
+    let volume = limited(disk, &content);
     json!({
         "driver": "blkdebug", "node-name": disk.key, "image": volume, "discard": "unmap",
         "inject-error": [{ "event": "none", "iotype": "read", "errno": 5 }],
@@ -142,6 +194,19 @@ impl Export {
         let is_free = move |port: &u16| address.local(*port).and_then(TcpListener::bind).is_ok();
         let mut cause =
             format!("no port from {} to {} is free on {address}", EXPORT_PORTS.start(), EXPORT_PORTS.end());
+        let mut may_discard = false;
+        for disk in disks.iter().filter(|disk| disk.image.format == ImageFormat::Qcow2) {
+            may_discard =
+                host::qemu_version().await.is_some_and(|it| !Fault::DiscardCorruptsQcow2.affects(&it));
+            if !disk.is_in_use {
+                check_idle(&disk.image).await?;
+            }
+        }
+        let deferred = |disk: &Disk| {
+            let image = content(disk, may_discard);
+            let above = limited(disk, &image["node-name"]);
+            [image, above]
+        };
         for port in EXPORT_PORTS.filter(is_free).take(PORT_ATTEMPTS) {
             let description = Description {
                 endpoint: Endpoint {
@@ -152,8 +217,9 @@ impl Export {
                 },
                 keys: disks.iter().map(|disk| disk.key.clone()).collect(),
                 volumes: volumes.clone(),
+                deferred: disks.iter().filter(|disk| disk.is_deferred()).map(deferred).collect(),
             };
-            match spawn(directory, &description, disks).await {
+            match spawn(directory, &description, disks, may_discard).await {
                 Ok(()) => {
                     let found = Self::find(directory).await.map(|export| (export, key));
                     return found.ok_or_else(|| format!("{PROGRAM} exited immediately"));
@@ -165,9 +231,70 @@ impl Export {
         Err(cause)
     }
 
+    /// Only a process with a qcow2 image has a monitor.
+    fn has_qcow2(&self) -> bool {
+        self.directory.join(MONITOR).exists()
+    }
+
+    async fn execute(&self, name: &str, arguments: Value) -> Result<Value, String> {
+        let executed = async {
+            let qmp = Qmp::connect(&self.directory.join(MONITOR)).await?;
+            let _session = qmp.close_on_drop();
+            qmp.execute(name, arguments, false, COMMAND_TIMEOUT).await
+        };
+        executed.await.map_err(|error| format!("the export: {}", quorate_daemon::telemetry::chain(&error)))
+    }
+
+    /// The key and the path of each qcow2 image that it has open.
+    async fn images(&self) -> Result<Vec<(String, PathBuf)>, String> {
+        if !self.has_qcow2() {
+            return Ok(Vec::new());
+        }
+        let nodes = self.execute("query-named-block-nodes", json!({ "flat": true })).await?;
+        let image = |node: &Value| {
+            Some((
+                node["node-name"].as_str()?.strip_prefix(IMAGE_PREFIX)?.to_owned(),
+                node["file"].as_str()?.into(),
+            ))
+        };
+        Ok(nodes.as_array().into_iter().flatten().filter_map(image).collect())
+    }
+
+    /// Opens the images that were [in use](Disk::is_in_use), once their VM has closed them for good. Writes to them fail until then.
+    pub async fn open_deferred(&self) -> Result<(), String> {
+        let open = self.images().await?;
+        for [image, above] in self.description.iter().flat_map(|it| &it.deferred) {
+            if !open.iter().any(|(key, _)| image["node-name"] == format!("{IMAGE_PREFIX}{key}")) {
+                self.execute("blockdev-add", image.clone()).await?;
+            }
+            self.execute("blockdev-reopen", json!({ "options": [above] })).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates or deletes a snapshot inside a qcow2 image. Returns `false` if the process does not have that image open.
+    pub async fn snapshot(&self, path: &Path, name: &str, is_deletion: bool) -> Result<bool, String> {
+        let Some((key, _)) = self.images().await?.into_iter().find(|(_, open)| open == path) else {
+            return Ok(false);
+        };
+        let command = if is_deletion {
+            "blockdev-snapshot-delete-internal-sync"
+        } else {
+            "blockdev-snapshot-internal-sync"
+        };
+        // QEMU accepts only the topmost node, which passes the request down.
+        self.execute(command, json!({ "device": key, "name": name })).await.map(|_| true)
+    }
+
     /// Kills the process, and waits until it can no longer write.
     pub async fn end(&self) -> Result<(), String> {
         let pid = self.process.pid();
+        // A write to a new cluster of a qcow2 image would be lost with the cached tables, although it was acknowledged.
+        if let Some(own) = self.description.as_ref().filter(|_| self.has_qcow2())
+            && let Err(cause) = client::flush(&own.endpoint, &own.keys, LAST_FLUSH_TIMEOUT).await
+        {
+            tracing::warn!(pid, cause, "cannot flush an export before it is killed");
+        }
         self.process.kill().map_err(|error| format!("cannot kill the export, process {pid}: {error}"))?;
         if timeout(EXIT_TIMEOUT, self.process.exited()).await.is_err() {
             return Err(format!("the export, process {pid}, was killed but waits for its disk"));
@@ -177,7 +304,12 @@ impl Export {
     }
 }
 
-async fn spawn(directory: &Path, description: &Description, disks: &[Disk]) -> Result<(), String> {
+async fn spawn(
+    directory: &Path,
+    description: &Description,
+    disks: &[Disk],
+    may_discard: bool,
+) -> Result<(), String> {
     let (Endpoint { host, port, .. }, log) = (&description.endpoint, directory.join("export.log"));
     let text = serde_json::to_vec(&Format::V1.marked(description)).expect("strings and numbers are JSON");
     let stderr = fs::write(directory.join(FILE), text)
@@ -190,11 +322,29 @@ async fn spawn(directory: &Path, description: &Description, disks: &[Disk]) -> R
     let mut command = Command::new(PROGRAM);
     command.arg("--daemonize").arg("--pidfile").arg(pid_file(directory));
     command.args(["--object", &credentials.to_string(), "--nbd-server", &server.to_string()]);
-    for disk in disks {
-        let export = json!({ "type": "nbd", "id": format!("export-{}", disk.key), "node-name": disk.key, "writable": true });
-        command.args(["--blockdev", &node(disk).to_string(), "--export", &export.to_string()]);
+    if disks.iter().any(|disk| disk.image.format == ImageFormat::Qcow2) {
+        let path = directory.join(MONITOR).to_string_lossy().replace(',', ",,");
+        command.args(["--chardev", &format!("socket,id=qmp,path={path},server=on,wait=off")]);
+        command.args(["--monitor", "chardev=qmp"]);
     }
-    command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr);
+    let has_threads =
+        host::qemu_version().await.is_some_and(|it| !Fault::ExportWithIothreadAborts.affects(&it));
+    for (index, disk) in disks.iter().enumerate() {
+        let mut export = json!({ "type": "nbd", "id": format!("export-{}", disk.key), "node-name": disk.key, "writable": true });
+        // The main loop serves the first disk. Polling would only add to the CPU time, as each request waits for the network.
+        if has_threads && index > 0 {
+            export["iothread"] = format!("thread-{}", disk.key).into();
+            let thread = json!({ "qom-type": "iothread", "id": export["iothread"], "poll-max-ns": 0 });
+            command.args(["--object", &thread.to_string()]);
+        }
+        command.args(["--blockdev", &node(disk, may_discard).to_string(), "--export", &export.to_string()]);
+    }
+    command
+        .envs(KEEP_BUFFERS)
+        .env_remove("NOTIFY_SOCKET")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(stderr);
     match timeout(START_TIMEOUT, command.kill_on_drop(true).status()).await {
         Ok(Ok(status)) if status.success() => Ok(()),
         Ok(Ok(_)) => Err(tail(&log)),

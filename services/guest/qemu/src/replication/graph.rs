@@ -3,7 +3,7 @@
 //! A `quorum` node admits no other writer to its children, so the paused device rests on a placeholder in between. Every
 //! function begins with the graph that it finds, and so completes one that was interrupted.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use guest_core::command_line::replication::{CONNECTION_PREFIX, CREDENTIALS_PREFIX, Endpoint, quorum_node};
 use serde_json::{Value, json};
@@ -60,6 +60,7 @@ pub async fn detach(vm: &Vm) -> Result<(), Error> {
     let _gate = vm.replication.gate.lock().await;
     cancel_migration(vm).await?;
     park(vm).await?;
+    super::state_disks::detach(vm).await?;
     for name in nodes(vm).await?.keys().filter(|name| name.starts_with(CONNECTION_PREFIX)) {
         delete_node(vm, name).await?;
     }
@@ -71,6 +72,40 @@ pub async fn detach(vm: &Vm) -> Result<(), Error> {
     vm.replication.read_failures();
     vm.replication.update(|state| (state.export, state.is_broken) = (None, false));
     unpark(vm).await
+}
+
+/// Runs `work` while no `quorum` node is above the disks of the paused VM. QEMU creates and deletes a snapshot only in a node
+/// without a parent. The connections stay open, and the replica stays as it is.
+pub async fn without_quorum<T, E: From<Error>>(
+    vm: &Vm,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let _gate = vm.replication.gate.lock().await;
+    let before = vm.replication.state();
+    if before.export.is_none() {
+        return work.await;
+    }
+    // After a failure or a restart of guestd, only the driver may resume the VM, because it repairs the graph first.
+    vm.replication.update(|state| state.is_held = true);
+    vm.replication.changed.notify_one();
+    park(vm).await?;
+    let has_flash = super::state_disks::remove_quorum(vm).await?;
+    vm.replication.is_parked.store(true, Ordering::Relaxed);
+    let done = work.await;
+    vm.replication.is_parked.store(false, Ordering::Relaxed);
+    if has_flash {
+        super::state_disks::add_quorum(vm).await?;
+    }
+    unpark(vm).await?;
+    vm.replication.update(|state| state.is_held = before.is_held);
+    done
+}
+
+/// A node that fails every request but a flush. A switch flushes its target, and a pause has left nothing to flush.
+pub(super) fn placeholder(bytes: u64) -> Value {
+    let rules = ["read", "write", "write-zeroes", "discard"]
+        .map(|kind| json!({ "event": "none", "iotype": kind, "errno": 5 }));
+    json!({ "driver": "blkdebug", "image": { "driver": "null-co", "size": bytes }, "inject-error": rules })
 }
 
 /// QEMU aborts if a migration deactivates the disks during a switch.
@@ -100,11 +135,8 @@ async fn park(vm: &Vm) -> Result<(), Error> {
     for key in vm.replication.keys() {
         let placeholder = format!("{PLACEHOLDER_PREFIX}{key}");
         if !nodes.contains_key(&placeholder) {
-            // The switch flushes its target, so flushes must pass. The pause has left nothing to flush.
-            let rules = ["read", "write", "write-zeroes", "discard"]
-                .map(|kind| json!({ "event": "none", "iotype": kind, "errno": 5 }));
-            let image = json!({ "driver": "null-co", "size": size(vm, &nodes, &key)? });
-            let node = json!({ "driver": "blkdebug", "node-name": placeholder, "image": image, "inject-error": rules });
+            let mut node = self::placeholder(size(vm, &nodes, &key)?);
+            node["node-name"] = placeholder.as_str().into();
             vm.send("blockdev-add", node).await?;
         }
         let top = top_node(&devices, &key).ok_or_else(|| failed(vm, format!("the disk {key} is missing")))?;

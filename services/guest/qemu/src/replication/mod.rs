@@ -7,7 +7,9 @@
 //! | `observe.rs` | the core's view of a VM |
 //! | `power.rs` | pausing and resuming, by replication and by everyone else |
 //! | `graph.rs` | attaching and detaching the replica |
+//! | `state_disks.rs` | the gates of the UEFI variables and the TPM's state |
 //! | `bitmaps.rs`, `copy.rs` | the dirty bitmaps; the job that copies their blocks |
+//! | `threads.rs` | the I/O threads of the replicated disks |
 //! | `watchdog.rs` | the probe that detects a stalled replica |
 //! | `export.rs`, `client.rs` | the replica's NBD server; connections to it from outside the VM |
 
@@ -18,7 +20,9 @@ pub mod export;
 pub mod graph;
 pub mod observe;
 pub mod power;
+pub mod state_disks;
 mod switch;
+pub(crate) mod threads;
 pub mod watchdog;
 
 use std::{
@@ -65,6 +69,9 @@ pub struct State {
     should_run: bool,
     /// Replication has paused it, or has deferred a `cont`.
     is_held: bool,
+    /// [`state_disks::attach`] has completed for this export.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_gates: bool,
 }
 
 /// The copies on which a request has failed since the VM was last resumed.
@@ -88,6 +95,8 @@ pub struct Replication {
     failures: Mutex<Option<(broadcast::Receiver<Event>, Failures)>>,
     /// Held while the run state or the graph changes.
     gate: tokio::sync::Mutex<()>,
+    /// The disks rest on placeholders for a snapshot, so a QEMU that does not respond is not waiting for the replica.
+    is_parked: AtomicBool,
     /// Whether there is an intact connection for the watchdog.
     is_connected: watch::Sender<bool>,
     /// Notified when the driver has work that no event of QEMU announces.
@@ -131,6 +140,7 @@ impl Replication {
             is_connected: watch::Sender::new(state.as_ref().is_some_and(State::is_connected)),
             state: Mutex::new(state),
             gate: tokio::sync::Mutex::default(),
+            is_parked: AtomicBool::new(false),
             changed: Notify::new(),
             stopping: CancellationToken::new(),
             is_followed: AtomicBool::new(false),
@@ -252,7 +262,7 @@ pub fn local_node(key: &str) -> String {
 /// The description of each block node, by its name.
 pub(crate) type Nodes = BTreeMap<String, Value>;
 
-async fn nodes(vm: &Vm) -> Result<Nodes, Error> {
+pub(crate) async fn nodes(vm: &Vm) -> Result<Nodes, Error> {
     let nodes = vm.send("query-named-block-nodes", json!({ "flat": true })).await?;
     let named = |node: &Value| Some((node["node-name"].as_str()?.to_owned(), node.clone()));
     Ok(nodes.as_array().into_iter().flatten().filter_map(named).collect())

@@ -74,6 +74,7 @@ fn graph_of(state: &State, devices: &Value, nodes: &Nodes) -> Graph {
         None if all(&|key, top| top == local_node(key)) => Graph::Detached,
         Some(export)
             if !state.is_broken
+                && state.is_gated()
                 && all(&|key, top| top == quorum_node(key) || top == copy::filter_node(key)) =>
         {
             Graph::Attached(ExportId(export.id))

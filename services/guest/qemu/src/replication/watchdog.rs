@@ -8,6 +8,7 @@ use std::{
     io,
     net::{IpAddr, Shutdown, SocketAddr, TcpStream},
     path::Path,
+    sync::atomic::Ordering,
     time::Duration,
 };
 
@@ -105,6 +106,7 @@ async fn is_stalled(vm: &Vm, counters: &mut Vec<u64>) -> bool {
                 tracing::debug!(vmid = vm.vmid.get(), %error, "cannot probe the replicated disks");
                 return false;
             }
+            Err(_) if vm.replication.is_parked.load(Ordering::Relaxed) => frozen_polls += 1,
             Err(_) => frozen_polls += u64::from(RuntimeFiles(&vm.directory).frozen().exists()),
         }
     }

@@ -4,7 +4,6 @@ use quorate_formats::{
     guest::{
         Drive, VolumeId,
         drive::{Bus, Slot},
-        volume::Format,
     },
     replication::Selection,
 };
@@ -38,9 +37,6 @@ pub enum Ineligible {
     /// A disk is on the IDE bus.
     #[error("{0}: an IDE disk can report a failed write as complete; attach it as SCSI, VirtIO or SATA")]
     Ide(Slot),
-    /// A disk is a qcow2 image.
-    #[error("{0}: qcow2 images cannot be replicated; move the disk with --format raw")]
-    Qcow2(Slot),
     /// A disk has a base image.
     #[error("{0}: a linked clone depends on its base image; move the disk to make it a full copy")]
     LinkedClone(Slot),
@@ -105,7 +101,6 @@ fn obstacles(drive: &Drive, volume: &VolumeId, class: Storage) -> Vec<Ineligible
     let continues_after = |option| drive.options.get(option).is_some_and(|policy| policy != "stop");
     let checks = [
         (slot.bus == Bus::Ide, Ineligible::Ide(slot)),
-        (volume.format() == Format::Qcow2, Ineligible::Qcow2(slot)),
         (volume.base().is_some(), Ineligible::LinkedClone(slot)),
         (drive.options.get("cache") == Some("unsafe"), Ineligible::UnsafeCache(slot)),
         (drive.is_transient(), Ineligible::Transient(slot)),
@@ -140,11 +135,11 @@ mod tests {
     }
 
     #[test]
-    fn local_raw_disks_are_replicated_and_other_drives_are_ignored() {
+    fn local_disks_are_replicated_and_other_drives_are_ignored() {
         let config = "ide0: local:100/vm-100-disk-3.qcow2,replicate=0\n\
                       ide1: nfs:100/vm-100-disk-4.qcow2\n\
                       ide2: local:iso/debian.iso,media=cdrom\n\
-                      sata0: local:100/vm-100-disk-0.raw,werror=stop\n\
+                      sata0: local:100/vm-100-disk-0.qcow2,werror=stop\n\
                       scsi0: lvm:vm-100-disk-1,cache=writeback\n\
                       scsi1: /dev/sdb,shared=1\n\
                       virtio0: zfs:vm-100-disk-2,ro=1\n";
@@ -155,7 +150,6 @@ mod tests {
     fn each_obstacle_is_named_with_its_disk() {
         let disk = slot("scsi0");
         for (value, expected) in [
-            ("local:100/vm-100-disk-0.qcow2", Ineligible::Qcow2(disk)),
             ("zfs:base-900-disk-0/vm-100-disk-0", Ineligible::LinkedClone(disk)),
             ("lvm:vm-100-disk-0,cache=unsafe", Ineligible::UnsafeCache(disk)),
             ("lvm:vm-100-disk-0,snapshot=1", Ineligible::Transient(disk)),
@@ -173,8 +167,8 @@ mod tests {
 
     #[test]
     fn all_obstacles_are_reported_together() {
-        let expected = vec![Ineligible::Ide(slot("ide0")), Ineligible::Qcow2(slot("ide0"))];
-        assert_eq!(check("ide0: local:100/vm-100-disk-0.qcow2\n"), Err(expected));
+        let expected = vec![Ineligible::Ide(slot("ide0")), Ineligible::UnsafeCache(slot("ide0"))];
+        assert_eq!(check("ide0: local:100/vm-100-disk-0.qcow2,cache=unsafe\n"), Err(expected));
         let pair = Cluster { rule: QuorumRule::TwoNode, ..CLUSTER };
         let result = replicated_disks(pair, GuestKind::Container, &[], &Selection::default(), |_| {
             Storage::LocalOnBoth

@@ -112,6 +112,12 @@ pub fn supervise(view: &View<'_>) -> Option<Step> {
     Some(Step::Commit(record.stale(cause, view.unix_time)))
 }
 
+/// Whether a node may delete the copy from its time as the replica. It is the only second copy until the new one is current.
+#[must_use]
+pub fn is_superseded(record: &Record, node: &str) -> bool {
+    record.primary != node && record.replica != node && record.state == State::Current
+}
+
 /// Plans a request from the authenticated node `caller`. `new_id` is a random number, used if an export starts.
 ///
 /// # Errors

@@ -73,8 +73,6 @@ pub(super) struct Change {
     pub(super) retargets: bool,
     /// It was disabled or invalid, and runs from now on.
     pub(super) resumes: bool,
-    /// The active synchronous job loses `async-efi-tpm`.
-    pub(super) ends_async_state: bool,
 }
 
 /// Creates or changes a job.
@@ -138,7 +136,7 @@ async fn plan(
         loaded.admit(Intent::Configure, Caller::USER)?;
     }
     let sets = |key: &str| request.entries.iter().any(|it| it.key == key && !it.value.is_empty());
-    if change.begins || change.retargets || change.resumes || change.ends_async_state {
+    if change.begins || change.retargets || change.resumes {
         check_target(registry, job, owner).await?;
         if job.mode == Mode::Sync
             && let Some(obstacle) = eligibility::vote_obstacle(registry, [owner, &job.target]).await
@@ -147,18 +145,17 @@ async fn plan(
         }
         let guest = (vmid, loaded.kind, &loaded.config);
         warnings = match job.mode {
-            Mode::Sync => eligibility::check(registry, guest, &job.target, job.allows_async_state).await?,
+            Mode::Sync => eligibility::check(registry, guest, &job.target).await?,
             Mode::Scheduled => scheduled::control::check(registry, vmid, &loaded.config, &job.target).await?,
         };
     }
-    match job.mode {
-        Mode::Sync if sets("schedule") => {
-            warnings.push("'schedule' has no effect on a synchronous job".to_owned());
-        }
-        Mode::Scheduled if sets("async-efi-tpm") => {
-            warnings.push("'async-efi-tpm' has no effect on a scheduled job".to_owned());
-        }
-        Mode::Sync | Mode::Scheduled => {}
+    if job.mode == Mode::Sync && sets("schedule") {
+        warnings.push("'schedule' has no effect on a synchronous job".to_owned());
+    }
+    if sets("async-efi-tpm") {
+        warnings.push(
+            "'async-efi-tpm' is obsolete, and has an effect only on a node of release 0.2.1".to_owned(),
+        );
     }
     let record = if change.begins && job.mode == Mode::Sync {
         eligibility::check_new_sata(registry, vmid, &VmConfig::default(), &applied(&loaded.config)).await?;
@@ -282,16 +279,7 @@ pub(super) fn apply(
         check_no_leftovers(&job, records, request.add)?;
     }
     let active = old.and_then(|old| old.job.ok()).filter(Job::is_active);
-    let is_active_sync = job.is_active() && job.mode == Mode::Sync;
-    Ok(Change {
-        resumes: !begins && active.is_none() && job.is_active(),
-        ends_async_state: is_active_sync
-            && !job.allows_async_state
-            && active.is_some_and(|old| old.allows_async_state),
-        begins,
-        retargets,
-        job,
-    })
+    Ok(Change { resumes: !begins && active.is_none() && job.is_active(), begins, retargets, job })
 }
 
 fn check_entries(id: JobId, entries: &[ConfigEntry]) -> Result<()> {

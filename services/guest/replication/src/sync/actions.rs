@@ -15,18 +15,18 @@ use quorate_proto::guest::v1::{StartRequest, guest_service_client::GuestServiceC
 use replication_core::{
     Cause, Mismatch, Record, Stamp, State,
     primary::{Action, Intent, Outcome, Timings},
-    replica::Request,
+    replica::{ExportId, Request},
 };
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::{
-    check_no_override, commit,
+    catch_up, check_no_override, commit,
     driver::Driver,
     inspect_peer, local, resync,
     round::{Machine, Step},
-    state_disks::{self, Unsent},
-    volumes,
+    state_disks::{Destination, Source},
+    volumes, witness,
 };
 use crate::{Error, Result, error::failed, peer, store};
 
@@ -55,7 +55,11 @@ pub(super) async fn execute(step: &Step<'_>, machine: &mut Machine, action: &Act
         Action::Resume => power::resume(step.vm()?).await?,
         Action::Diagnose => power::diagnose(step.vm()?).await?,
         Action::Kill => kill(step, step.vm()?).await?,
-        Action::Attach(export) => graph::attach(step.vm()?, &machine.endpoint(vmid, *export)?).await?,
+        Action::Attach(export) => {
+            let config = registry.load_vm_config(vmid).await?.config;
+            graph::attach(step.vm()?, &machine.endpoint(vmid, *export)?).await?;
+            super::gates::attach(&step.driver.registry, step.vm()?, &config).await?;
+        }
         Action::Detach => {
             let (vm, record) = (step.vm()?, &step.stored()?.value);
             let export = vm.replication.state().export;
@@ -64,7 +68,9 @@ pub(super) async fn execute(step: &Step<'_>, machine: &mut Machine, action: &Act
             export.inspect(|export| resync::close(step.driver, export.id));
         }
         Action::FlushLocal => flush_local(registry, step.vm()?).await?,
-        Action::FlushReplica(_) => interruptible(step, flush_replica(step, machine)).await?,
+        Action::Settle => witness::settle(step.driver, &step.stored()?.value).await?,
+        Action::FlushReplica(export) if step.vm.is_none() => flush_stopped(step, machine, *export).await?,
+        Action::FlushReplica(_) => interruptible(step, flush_replica(step)).await?,
         Action::ResetBitmaps(generation) => {
             // The VM may have arrived by a migration that has copied its disks.
             local::mark_alone(step.driver, &step.stored()?.value).await?;
@@ -231,7 +237,7 @@ async fn kill(step: &Step<'_>, vm: &Vm) -> Result<()> {
     exited.map_err(|_| failed(vm.vmid, "its QEMU was killed, but has not exited"))
 }
 
-async fn flush_local(registry: &Registry, vm: &Arc<Vm>) -> Result<()> {
+pub(super) async fn flush_local(registry: &Registry, vm: &Arc<Vm>) -> Result<()> {
     power::flush(vm).await?;
     let nodes = vm.execute("query-named-block-nodes", json!({ "flat": true })).await?;
     for (key, volume) in vm.replication.state().disks {
@@ -246,22 +252,30 @@ async fn flush_local(registry: &Registry, vm: &Arc<Vm>) -> Result<()> {
     Ok(())
 }
 
-/// Flushes the replica, and sends the state disks. A restart of the other guestd only delays the sending, and does not make the
-/// replica stale.
-async fn flush_replica(step: &Step<'_>, machine: &mut Machine) -> Result<()> {
+/// Sends the state disks of a stopped VM, and flushes what the comparison has written.
+async fn flush_stopped(step: &Step<'_>, machine: &Machine, export: ExportId) -> Result<()> {
+    let (registry, vmid, record) = (step.registry, step.vmid(), &step.stored()?.value);
+    let (endpoint, disks) = (machine.endpoint(vmid, export)?, catch_up::disks(step).await?);
+    let keys: Vec<String> = disks.keys().cloned().collect();
+    let destination = Destination { registry, vmid, record, export_id: endpoint.id };
+    for id in record.volumes.iter().filter(|id| !disks.values().any(|disk| disk == *id)) {
+        destination.send(id, Source::Volume).await?;
+    }
+    client::flush(&endpoint, &keys, FIRST_FLUSH_TIMEOUT).await.map_err(|cause| failed(vmid, cause))
+}
+
+/// Flushes the replica. A resync and a stop also send the state disks, whose gates do that while the replica is current.
+async fn flush_replica(step: &Step<'_>) -> Result<()> {
     let (vmid, state) = (step.vmid(), step.vm()?.replication.state());
     let export = state.export.as_ref().ok_or_else(|| failed(vmid, "its replica is not attached"))?;
     let is_syncing = step.intent == Intent::Run && step.stored()?.value.state == State::Syncing;
     let keys: Vec<String> = state.disks.keys().cloned().collect();
     let limit = if is_syncing { FIRST_FLUSH_TIMEOUT } else { FLUSH_TIMEOUT };
     client::flush(export, &keys, limit).await.map_err(|cause| failed(vmid, cause))?;
-    match state_disks::send((step.registry, vmid), &step.stored()?.value, machine, &state, export.id).await {
-        Err(Unsent::Unreadable(error) | Unsent::Unanswered(error))
-            if step.intent == Intent::Run && !is_syncing =>
-        {
-            step.driver.note_failure(&error)
-        }
-        sent => sent.map(|()| step.driver.note_success()).map_err(Unsent::into_error)?,
+    if is_syncing || step.intent == Intent::Stop {
+        let (registry, record) = (step.registry, &step.stored()?.value);
+        Destination { registry, vmid, record, export_id: export.id }.send_all(step.vm()?).await?;
     }
+    step.driver.note_success();
     Ok(())
 }

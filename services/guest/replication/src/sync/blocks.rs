@@ -6,21 +6,34 @@ use std::{
     fs::{File, OpenOptions},
     io,
     ops::Range,
-    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
+    os::unix::{
+        fs::{FileExt as _, OpenOptionsExt as _},
+        net::UnixStream,
+    },
     path::Path,
 };
 
+use guestd_volumes::block::nbd::Nbd;
 use ring::digest::{SHA256, digest};
 use rustix::{fs::SeekFrom, io::Errno};
 
 /// The alignment of direct I/O.
 const ALIGNMENT: usize = 4096;
 static ZEROES: [u8; ALIGNMENT] = [0; ALIGNMENT];
+/// The range of one query for the holes of an image, in bytes.
+const LOOK_AHEAD: u64 = 1 << 30;
 
 /// A volume, with a buffer for one block.
 pub(super) struct Reader {
-    file: File,
+    source: Source,
+    /// The range in which the last query has found only zeroes, or only data.
+    extent: (Range<u64>, bool),
     buffer: Vec<u8>,
+}
+
+enum Source {
+    Raw(File),
+    Image(Nbd<UnixStream>),
 }
 
 /// The blocks of a range. The last may be shorter.
@@ -44,33 +57,67 @@ fn is_zero(data: &[u8]) -> bool {
 }
 
 impl Reader {
-    /// `block` is a multiple of 4 KiB.
-    pub(super) fn open(path: &Path, block: u64) -> io::Result<Self> {
+    /// Reads a raw file or a device.
+    pub(super) fn raw(path: &Path) -> io::Result<Self> {
         let flags = if guestd_volumes::supports_direct_io(path) { nix::libc::O_DIRECT } else { 0 };
-        let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-        Ok(Self { file, buffer: vec![0; block as usize + ALIGNMENT] })
+        Ok(Self::of(Source::Raw(OpenOptions::new().read(true).custom_flags(flags).open(path)?)))
+    }
+
+    /// Reads an image through the server that handles its format.
+    pub(super) fn image(connection: Nbd<UnixStream>) -> Self {
+        Self::of(Source::Image(connection))
+    }
+
+    const fn of(source: Source) -> Self {
+        Self { source, extent: (0..0, false), buffer: Vec::new() }
     }
 
     /// Reads a block; empty if it is a hole. The end of a file counts as zeroes up to the next sector, as it does for QEMU.
     pub(super) fn read(&mut self, block: &Range<u64>) -> io::Result<&[u8]> {
-        let is_hole = match rustix::fs::seek(&self.file, SeekFrom::Data(block.start)) {
-            Ok(data) => data >= block.end,
-            Err(Errno::NXIO) => self.file.metadata()?.len().next_multiple_of(512) >= block.end,
-            // A device has no holes.
-            Err(_) => false,
-        };
-        if is_hole {
+        if self.is_hole(block)? {
             return Ok(&[]);
         }
-        let (start, length) =
-            (self.buffer.as_ptr().align_offset(ALIGNMENT), (block.end - block.start) as usize);
-        let buffer = &mut self.buffer[start..start + length.next_multiple_of(ALIGNMENT)];
-        let read = self.file.read_at(buffer, block.start)?;
-        if read.next_multiple_of(512) < length {
+        let length = (block.end - block.start) as usize;
+        let padded = length.next_multiple_of(ALIGNMENT);
+        self.buffer.resize(self.buffer.len().max(padded + ALIGNMENT), 0);
+        let start = self.buffer.as_ptr().align_offset(ALIGNMENT);
+        let buffer = &mut self.buffer[start..start + padded];
+        match &mut self.source {
+            Source::Raw(file) => {
+                let read = file.read_at(buffer, block.start)?;
+                if read.next_multiple_of(512) < length {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                buffer[read..].fill(0);
+            }
+            Source::Image(image) => {
+                image.read(block.start, &mut buffer[..length]).map_err(io::Error::other)?
+            }
+        }
+        Ok(&buffer[..length])
+    }
+
+    fn is_hole(&mut self, block: &Range<u64>) -> io::Result<bool> {
+        let image = match &mut self.source {
+            Source::Image(image) => image,
+            Source::Raw(file) => {
+                return Ok(match rustix::fs::seek(&*file, SeekFrom::Data(block.start)) {
+                    Ok(data) => data >= block.end,
+                    Err(Errno::NXIO) => file.metadata()?.len().next_multiple_of(512) >= block.end,
+                    // A device has no holes.
+                    Err(_) => false,
+                });
+            }
+        };
+        if block.end > image.bytes() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        buffer[read..].fill(0);
-        Ok(&buffer[..length])
+        if !self.extent.0.contains(&block.start) {
+            let wanted = LOOK_AHEAD.min(image.bytes() - block.start) as u32;
+            let first = image.status(block.start, wanted).map_err(io::Error::other)?[0];
+            self.extent = (block.start..block.start + first.bytes, first.is_zero);
+        }
+        Ok(self.extent.1 && block.end <= self.extent.0.end)
     }
 }
 
@@ -83,7 +130,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().write_all_at(&[0; 8192], 8192).unwrap();
         file.as_file().write_all_at(b"tail", 16384).unwrap();
-        let mut reader = Reader::open(file.path(), 8192).unwrap();
+        let mut reader = Reader::raw(file.path()).unwrap();
         let mut tail = b"tail".to_vec();
         tail.resize(512, 0);
 

@@ -1,39 +1,46 @@
-//! Compares the copies by the hashes of their blocks, one window at a time, and writes the blocks that differ.
+//! Compares the copies by the hashes of their blocks, and writes the blocks that differ.
+//!
+//! The replica hashes the next windows while this node reads one, so both disks are busy throughout.
 
 use std::{
+    borrow::Cow,
     ops::Range,
     os::unix::net::UnixStream,
-    path::{Path, PathBuf},
-    sync::{Arc, mpsc},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
+use futures_util::{StreamExt as _, stream};
 use guest_core::command_line::replication::Endpoint;
 use guestd_qemu::replication::client::Bridge;
 use guestd_volumes::block::nbd::Nbd;
+use parking_lot::Mutex;
 use quorate_daemon::client::deadline;
 use quorate_formats::guest::VolumeId;
 use quorate_proto::guest::v1 as api;
 use quorate_types::Vmid;
 use replication_core::Record;
+use tokio::sync::{OwnedRwLockReadGuard, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    blocks::{self, Reader},
-    client,
-    driver::Driver,
-    peer_error, replica,
-};
+use super::{blocks, client, driver::Driver, peer_error, replica, view::View};
 use crate::{Error, Replication, Result, error::failed};
 
 /// The unit of a comparison.
 pub(super) const BLOCK: u64 = 1 << 20;
-/// The bytes whose hashes are in memory at once.
+/// The bytes that a verification compares at once.
 pub(super) const WINDOW: u64 = 256 * BLOCK;
+/// A repair divides a disk into this many windows, within the two limits. This node waits for the hashes of the first.
+const WINDOWS: u64 = 32;
+const WINDOW_MIN: u64 = 16 * BLOCK;
+const WINDOW_MAX: u64 = 1024 * BLOCK;
+/// The windows that the replica hashes at once, so that its disk does not wait for the next request.
+const WINDOWS_AHEAD: usize = 2;
 /// How long the replica may take to hash a window.
 const HASH_TIMEOUT: Duration = Duration::from_secs(300);
-/// The blocks that are read ahead for each connection.
-const QUEUE: usize = 1;
 /// A connection has one write in flight, so a disk gets one more connection for each this many bytes, up to [`CONNECTIONS_MAX`].
 const BYTES_PER_CONNECTION: u64 = 64 * BLOCK;
 const CONNECTIONS_MAX: u64 = 4;
@@ -66,18 +73,19 @@ pub(super) async fn hash_replica(
     }
     let record = replica::authorize(registry, vmid, caller, request.generation).await?;
     let volume = replica::check_owned(registry, vmid, &record, &request.volume_id).await?;
-    let (storage, image) = registry.volumes.open_volume(&volume).await?;
+    let (mut view, cancelled) = (View::open(registry, &volume, None).await?, CancellationToken::new());
+    let (storage, _cancel) = (view.storage.clone(), cancelled.clone().drop_guard());
     let read = move || {
-        let mut reader = Reader::open(&image.path, block).map_err(Error::file(&image.path))?;
-        let mut response = api::HashReplicaResponse { offset, ..api::HashReplicaResponse::default() };
-        for (index, range) in (0..).zip(blocks::split(offset..offset + length, block)) {
-            let hash = reader.read(&range).map(blocks::hash);
-            response.unreadable.extend(hash.is_err().then_some(index));
-            response.hashes.push(hash.unwrap_or_default().into());
-        }
-        Ok::<_, Error>(response)
+        view.scan(offset..offset + length, block, |_, _, data| match cancelled.is_cancelled() {
+            true => Err(failed(vmid, "the comparison was cancelled")),
+            false => Ok(data.map(blocks::hash).ok()),
+        })
     };
-    let response = storage.io_as(read).await?;
+    let mut response = api::HashReplicaResponse { offset, ..api::HashReplicaResponse::default() };
+    for (index, hash) in (0..).zip(storage.io_as(read).await?) {
+        response.unreadable.extend(hash.is_none().then_some(index));
+        response.hashes.push(hash.unwrap_or_default().into());
+    }
     if let Some(id) = request.export_id
         && replica::id_of(&*Driver::of(replication, vmid).export().await) != Some(id)
     {
@@ -119,23 +127,6 @@ async fn remote_hashes(
     Ok(hashes)
 }
 
-/// Passes each block of a window that differs to `found`, with its data, which is empty for a hole. Blocking.
-fn scan(
-    path: &Path,
-    range: Range<u64>,
-    hashes: &Hashes,
-    mut found: impl FnMut(Range<u64>, &[u8]) -> bool,
-) -> Result<()> {
-    let mut reader = Reader::open(path, BLOCK).map_err(Error::file(path))?;
-    for (block, theirs) in blocks::split(range, BLOCK).zip(hashes) {
-        let data = reader.read(&block).map_err(Error::file(path))?;
-        if !theirs.as_ref().is_some_and(|hash| blocks::has_hash(data, hash)) && !found(block, data) {
-            break;
-        }
-    }
-    Ok(())
-}
-
 /// The offsets of the blocks that differ in at most a [`WINDOW`]. A block that the VM writes meanwhile may be among them.
 pub(super) async fn differences(
     driver: &Driver,
@@ -143,82 +134,82 @@ pub(super) async fn differences(
     volume: &VolumeId,
     range: Range<u64>,
 ) -> Result<Vec<u64>> {
-    let hashes = remote_hashes(driver, record, None, volume, range.clone()).await?;
-    let (storage, image) = driver.registry.volumes.open_volume(volume).await?;
-    let compare = move || {
-        let mut offsets = Vec::new();
-        let note = |block: Range<u64>, _: &[u8]| {
-            offsets.push(block.start);
-            true
-        };
-        scan(&image.path, range, &hashes, note).map(|()| offsets)
+    let theirs = remote_hashes(driver, record, None, volume, range.clone());
+    let ours = async {
+        let mut view = View::open(&driver.registry, volume, None).await?;
+        let (storage, path, range) = (view.storage.clone(), view.path.clone(), range.clone());
+        let hash =
+            move || view.scan(range, BLOCK, |_, _, data| data.map(blocks::hash).map_err(Error::file(&path)));
+        storage.io_as(hash).await
     };
-    storage.io_as(compare).await
+    let (theirs, ours) = tokio::try_join!(theirs, ours)?;
+    let compared = blocks::split(range, BLOCK).zip(ours.into_iter().zip(theirs));
+    Ok(compared
+        .filter(|(_, (ours, theirs))| theirs.as_ref() != Some(ours))
+        .map(|(block, _)| block.start)
+        .collect())
 }
 
 /// The writes of a comparison to one disk.
 struct Writer {
     driver: Arc<Driver>,
-    path: PathBuf,
-    connections: Vec<Nbd<UnixStream>>,
+    /// Each has one write in flight.
+    connections: Vec<Mutex<Nbd<UnixStream>>>,
     cancelled: CancellationToken,
     /// The total size of the earlier disks, and that of all disks, in bytes.
     progress: (u64, u64),
-    written: u64,
+    written: AtomicU64,
+    /// The threads wait for the rate limit one after the other.
+    turn: Mutex<()>,
+    _reading: OwnedRwLockReadGuard<()>,
 }
 
 impl Writer {
-    /// Writes the blocks of a window that differ, while the next ones are read. Returns when all are acknowledged. Blocking.
-    fn repair(&mut self, range: Range<u64>, hashes: &Hashes) -> Result<()> {
-        let (vmid, path, end) = (self.driver.vmid, self.path.clone(), range.end);
-        let mut connections = std::mem::take(&mut self.connections);
-        std::thread::scope(|scope| {
-            let (mut senders, mut threads) = (Vec::new(), Vec::new());
-            for connection in &mut connections {
-                let (sender, receiver) = mpsc::sync_channel::<(u64, Vec<u8>)>(QUEUE);
-                senders.push(sender);
-                threads.push(scope.spawn(move || {
-                    receiver.into_iter().try_for_each(|(offset, data)| connection.write(offset, &data))
-                }));
+    /// Writes the blocks of a window that differ. Returns when all are acknowledged. Blocking.
+    fn repair(&self, view: &mut View, range: Range<u64>, hashes: &Hashes) -> Result<()> {
+        let (path, end) = (view.path.clone(), range.end);
+        view.scan(range, BLOCK, |index, block, data| {
+            self.check_cancelled()?;
+            let data = data.map_err(Error::file(&path))?;
+            if hashes[index].as_ref().is_some_and(|hash| blocks::has_hash(data, hash)) {
+                return Ok(());
             }
-            let (mut paced, mut count) = (Ok(()), 0);
-            let scanned = scan(&path, range, hashes, |block, data| {
-                let (began, bytes) = (Instant::now(), block.end - block.start);
-                let mut data = data.to_vec();
-                data.resize(bytes as usize, 0);
-                count += 1;
-                // A send fails only after a failed write, which its thread returns.
-                senders[count % senders.len()].send((block.start, data)).is_ok() && {
-                    paced = self.pace(block.start, bytes, began);
-                    paced.is_ok()
-                }
-            });
-            drop(senders);
-            for thread in threads {
-                let written = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-                written.map_err(|error| failed(vmid, format!("cannot write to the replica: {error}")))?;
-            }
-            paced.and(scanned)
+            let bytes = block.end - block.start;
+            self.pace(block.start, bytes)?;
+            let data =
+                if data.is_empty() { Cow::Owned(vec![0; bytes as usize]) } else { Cow::Borrowed(data) };
+            let free = self.connections.iter().find_map(Mutex::try_lock);
+            let mut connection =
+                free.unwrap_or_else(|| self.connections[index % self.connections.len()].lock());
+            self.written.fetch_add(bytes, Ordering::Relaxed);
+            let written = connection.write(block.start, &data);
+            written.map_err(|error| failed(self.driver.vmid, format!("cannot write to the replica: {error}")))
         })?;
-        self.connections = connections;
         self.note_progress(end);
         Ok(())
     }
 
-    /// Counts a write that was queued at `began`, and waits until the rate limit allows the next.
+    /// Waits until the rate limit allows a write.
     #[expect(clippy::disallowed_methods, reason = "the rate limit of a thread without a runtime")]
-    fn pace(&mut self, offset: u64, bytes: u64, began: Instant) -> Result<()> {
-        self.written += bytes;
+    fn pace(&self, offset: u64, bytes: u64) -> Result<()> {
+        let (_turn, began) = (self.turn.lock(), Instant::now());
         self.note_progress(offset);
-        while !self.cancelled.is_cancelled() {
+        loop {
+            self.check_cancelled()?;
             let rate = self.driver.settings.lock().bytes_per_second;
             let due = Duration::from_micros((bytes * 1_000_000).checked_div(rate).unwrap_or(0));
-            match due.checked_sub(began.elapsed()) {
+            match due.checked_sub(began.elapsed()).filter(|left| !left.is_zero()) {
                 Some(left) => std::thread::sleep(left.min(SLEEP_MAX)),
                 None => return Ok(()),
             }
         }
-        Err(failed(self.driver.vmid, "the comparison was cancelled"))
+    }
+
+    fn check_cancelled(&self) -> Result<()> {
+        match self.cancelled.is_cancelled() {
+            true => Err(failed(self.driver.vmid, "the comparison was cancelled")),
+            false => Ok(()),
+        }
     }
 
     fn note_progress(&self, offset: u64) {
@@ -235,38 +226,68 @@ pub(super) async fn repair(
     export: &Endpoint,
     disks: &[api::ReplicaVolume],
 ) -> Result<()> {
-    let (vmid, cancelled) = (driver.vmid, CancellationToken::new());
-    let _cancel = cancelled.clone().drop_guard();
     let (total, mut done, mut written) = (disks.iter().map(|disk| disk.bytes).sum(), 0, 0);
     driver.note_progress("comparing", 0, total);
     for disk in disks {
-        let volume: VolumeId = disk.volume_id.parse()?;
-        let (storage, image) = driver.registry.volumes.open_volume(&volume).await?;
+        let view = View::open(&driver.registry, &disk.volume_id.parse()?, None).await?;
+        written += repair_disk(driver, record, export, disk, view, (done, total)).await?;
+        done += disk.bytes;
+    }
+    driver.log(format!("compared {} MiB, of which {} MiB differed", total >> 20, written.div_ceil(1 << 20)));
+    Ok(())
+}
+
+/// Makes the first `disk.bytes` of the replica's volume equal to a view, and returns the bytes that it has written. They are not
+/// flushed. `progress` has the bytes of the earlier comparisons, and those of all.
+pub(super) async fn repair_disk(
+    driver: &Arc<Driver>,
+    record: &Record,
+    export: &Endpoint,
+    disk: &api::ReplicaVolume,
+    mut view: View,
+    progress: (u64, u64),
+) -> Result<u64> {
+    let (vmid, volume, cancelled) =
+        (driver.vmid, disk.volume_id.parse::<VolumeId>()?, CancellationToken::new());
+    let _cancel = cancelled.clone().drop_guard();
+    if view.bytes < disk.bytes {
+        return Err(failed(vmid, format!("{volume} is smaller than the disk {}", disk.key)));
+    }
+    let window = (disk.bytes / WINDOWS).next_multiple_of(BLOCK).clamp(WINDOW_MIN, WINDOW_MAX);
+    let fetch = |range: Range<u64>| async {
+        Ok::<_, Error>((remote_hashes(driver, record, Some(export.id), &volume, range.clone()).await?, range))
+    };
+    let (sender, mut windows) = mpsc::channel(1);
+    let hash = async {
+        let sender = sender;
+        let ranges = Vec::from_iter(blocks::split(0..disk.bytes, window));
+        let mut fetched = stream::iter(ranges).map(fetch).buffered(WINDOWS_AHEAD);
+        while let Some(hashes) = fetched.next().await {
+            // The receiver is dropped only after a failure, which ends this too.
+            let _ = sender.send(hashes?).await;
+        }
+        Ok::<_, Error>(())
+    };
+    let write = async {
         let count = (1 + disk.bytes / BYTES_PER_CONNECTION).min(CONNECTIONS_MAX);
         let opened = (0..count).map(|_| Bridge::open(export, &disk.key, &export.key_directory));
         let opened = futures_util::future::try_join_all(opened).await.map_err(|cause| failed(vmid, cause))?;
         let (_bridges, connections): (Vec<_>, Vec<_>) = opened.into_iter().unzip();
         let mut writer = Writer {
             driver: driver.clone(),
-            path: image.path,
-            connections,
+            connections: connections.into_iter().map(Mutex::new).collect(),
             cancelled: cancelled.clone(),
-            progress: (done, total),
-            written: 0,
+            progress,
+            written: AtomicU64::new(0),
+            turn: Mutex::new(()),
+            _reading: driver.readers.clone().read_owned().await,
         };
-        let window = |start: u64| start.min(disk.bytes)..disk.bytes.min(start + WINDOW);
-        let fetch = |start| remote_hashes(driver, record, Some(export.id), &volume, window(start));
-        let (mut start, mut hashes) = (0, fetch(0).await?);
-        while start < disk.bytes {
-            let range = window(start);
-            let repaired = storage.io_as(move || writer.repair(range, &hashes).map(|()| writer));
-            start += WINDOW;
-            let next = fetch(start);
-            let next = async move { if start < disk.bytes { next.await } else { Ok(Hashes::new()) } };
-            (writer, hashes) = tokio::try_join!(repaired, next)?;
+        let storage = view.storage.clone();
+        while let Some((hashes, range)) = windows.recv().await {
+            let repair = move || writer.repair(&mut view, range, &hashes).map(|()| (view, writer));
+            (view, writer) = storage.io_as(repair).await?;
         }
-        (done, written) = (done + disk.bytes, written + writer.written);
-    }
-    driver.log(format!("compared {} MiB, of which {} MiB differed", total >> 20, written.div_ceil(1 << 20)));
-    Ok(())
+        Ok(writer.written.into_inner())
+    };
+    Ok(tokio::try_join!(hash, write)?.1)
 }

@@ -21,7 +21,7 @@ use replication_core::{
 use tokio::sync::OwnedMutexGuard;
 
 use super::{
-    commit,
+    catch_up, commit,
     driver::Driver,
     eligibility, invalid_copy, local, replica,
     round::{self, End, Goal, Machine},
@@ -33,7 +33,8 @@ use crate::{
     store::{self, Read, Stored},
 };
 
-/// Proves that the replica is marked as stale, so the volumes of the stopped VM may change until its next start.
+/// Proves that the replica is marked as stale, so the volumes of the stopped VM may change for as long as the caller holds the guest
+/// lock or the configuration's lock.
 #[derive(Debug)]
 #[must_use]
 pub struct WritePermit(());
@@ -110,7 +111,7 @@ pub async fn permit_launch<'a>(
         return Ok(permit);
     }
     let driver = Driver::of(replication, vmid);
-    let (driver, machine) = permit.driver.insert((driver.clone(), driver.machine.clone().lock_owned().await));
+    let (driver, machine) = permit.driver.insert((driver.clone(), driver.claim_machine().await));
     let required = store::selection(registry, vmid, config).await?.required();
     let disks = eligibility::disks(registry, vmid, config).await;
     match purpose {
@@ -180,13 +181,17 @@ impl LaunchPermit<'_> {
     }
 
     /// Records the launch of this QEMU, which is still paused. If that fails, it ends QEMU.
-    pub async fn launched(self, vm: &Arc<Vm>) -> Result<()> {
+    pub async fn launched(self, vm: &Arc<Vm>, config: &VmConfig) -> Result<()> {
         let (Some((driver, mut machine)), Some(launch)) = (self.driver, self.granted) else { return Ok(()) };
         // The permission to launch expires once the core has seen the VM, which may crash before that.
         *machine = Machine { had_vm: self.purpose == Purpose::Run, ..Machine::default() };
         // The witness is removed only now, so that a failed launch does not force the next one to compare the copies.
         let removed = witness::remove(&driver.registry, vm.vmid, &driver.export().await).await;
-        if let Err(error) = removed {
+        let gated = async {
+            removed?;
+            super::gates::attach(&driver.registry, vm, config).await
+        };
+        if let Err(error) = gated.await {
             vm.quit().await?;
             return Err(error);
         }
@@ -236,7 +241,7 @@ pub(crate) async fn allow_write(replication: &Replication, vmid: Vmid) -> Result
     let registry = &replication.registry;
     if store::sync_record(registry, vmid, Read::Latest).await?.is_some() {
         let driver = Driver::of(replication, vmid);
-        let mut machine = driver.machine.lock().await;
+        let mut machine = driver.claim_machine().await;
         if round::live_vm(registry, vmid).is_some() || registry.hung(vmid).is_some() {
             return Err(GuestError::Running(vmid.get()).into());
         }
@@ -244,6 +249,7 @@ pub(crate) async fn allow_write(replication: &Replication, vmid: Vmid) -> Result
             store::selection(registry, vmid, &registry.load_vm_config(vmid).await?.config).await?.required();
         prepare(&driver, required).await?;
         withdraw(&driver, &mut machine).await?;
+        catch_up::closed(&driver).await;
     }
     Ok(WritePermit(()))
 }
@@ -253,7 +259,7 @@ async fn withdraw(driver: &Arc<Driver>, machine: &mut Machine) -> Result<()> {
     let end = Box::pin(round::run(driver, machine, Goal::of(Intent::Write))).await?;
     let stored = store::sync_record(&driver.registry, driver.vmid, Read::Local).await?;
     let (End::Write, Some(stored)) = (end, stored) else { return Err(busy(driver.vmid)) };
-    // The next start stamps the volumes. A stamp from now would not match after the write.
+    // The volumes are stamped once the operation has ended. A stamp from now would not match after the write.
     machine.had_vm = false;
     witness::remove(&driver.registry, driver.vmid, &driver.export().await).await?;
     local::mark_alone(driver, &stored.value).await
@@ -283,7 +289,7 @@ pub(super) async fn suspend(driver: &Arc<Driver>) -> Result<Suspension> {
 /// Runs a round for a suspended replica, and fails if the VM still depends on it.
 async fn detach(driver: &Arc<Driver>) -> Result<OwnedMutexGuard<Machine>> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
-    let mut machine = driver.machine.clone().lock_owned().await;
+    let mut machine = driver.claim_machine().await;
     Box::pin(round::run(driver, &mut machine, Goal::FOLLOW)).await?;
     let is_attached = match round::live_vm(registry, vmid) {
         Some(vm) => vm.replication.is_enabled() && observe(&vm).await?.vm.graph != Graph::Detached,
@@ -291,6 +297,9 @@ async fn detach(driver: &Arc<Driver>) -> Result<OwnedMutexGuard<Machine>> {
     };
     if is_attached {
         return Err(rejected(vmid, Reason::ReplicationBusy, "its replica cannot be detached now; retry"));
+    }
+    if !super::has_qemu(registry, vmid) {
+        catch_up::closed(driver).await;
     }
     Ok(machine)
 }

@@ -3,12 +3,14 @@
 //! The deletion leaves an empty file `NODE.VMID.FIRST_GENERATION` for that node. A missing guest alone proves nothing: after a
 //! restore of the config store, the replica may be the only copy.
 
+use std::collections::BTreeSet;
+
 use guestd_registry::Registry;
 use quorate_client::{Priority, Transaction};
 use quorate_formats::{guest::references, paths::REPLICATION};
 use quorate_types::Vmid;
 
-use super::{driver::Driver, local, replica, volumes};
+use super::{driver::Driver, local, replica, snapshots, volumes};
 use crate::{
     Error, Result,
     store::{self, Read},
@@ -57,6 +59,7 @@ pub(super) async fn delete_replica(driver: &Driver) -> Result<()> {
             for id in owned.volumes.iter().filter(|id| !named.iter().any(|one| one.text == **id)) {
                 volumes::free(registry, id).await?;
             }
+            snapshots::discard(driver, &BTreeSet::new(), &export).await?;
             local::forget(registry, vmid).await?;
             driver.announce(Priority::Info, "the replica of the destroyed guest was deleted");
         }

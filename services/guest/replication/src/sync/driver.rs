@@ -22,7 +22,7 @@ use quorate_formats::{
 };
 use quorate_types::{Reason, Vmid};
 use tokio::{
-    sync::{Notify, broadcast::error::RecvError},
+    sync::{Notify, OwnedMutexGuard, RwLock, broadcast::error::RecvError, watch},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -30,7 +30,6 @@ use tokio_util::sync::CancellationToken;
 use super::{
     replica, resync,
     round::{self, Machine},
-    state_disks,
     status::Status,
     upkeep, witness,
 };
@@ -58,9 +57,16 @@ pub(super) struct Driver {
     pub(super) registry: Arc<Registry>,
     pub(super) fencing: Arc<Fencing>,
     pub(super) machine: Arc<tokio::sync::Mutex<Machine>>,
+    /// Each caller that waits in [`Self::claim_machine`] holds a receiver.
+    claims: watch::Sender<()>,
+    claimed: Notify,
+    /// Shared by the comparisons that have the volumes open.
+    pub(super) readers: Arc<RwLock<()>>,
     /// The export process, once it has been found. The handle is kept, because nothing else shows a killed process that has not
     /// exited yet.
     pub(super) export: tokio::sync::Mutex<Option<Export>>,
+    /// By volume: the export and the sequence number of the latest state that this replica has taken.
+    pub(super) received_states: Mutex<BTreeMap<String, (u64, u64)>>,
     pub(super) settings: Mutex<Settings>,
     pub(super) status: Mutex<Status>,
     pub(super) round_due: Notify,
@@ -117,7 +123,11 @@ impl Driver {
                 registry: replication.registry.clone(),
                 fencing: replication.fencing.clone(),
                 machine: Arc::default(),
+                claims: watch::Sender::new(()),
+                claimed: Notify::new(),
+                readers: Arc::default(),
                 export: tokio::sync::Mutex::default(),
+                received_states: Mutex::default(),
                 settings: Mutex::default(),
                 status: Mutex::default(),
                 round_due: Notify::new(),
@@ -127,6 +137,25 @@ impl Driver {
             driver
         };
         all.entry(vmid).or_insert_with(create).clone()
+    }
+
+    /// Takes the machine, and has a round for a stopped VM abandon its call to the other node for that.
+    pub(super) async fn claim_machine(&self) -> OwnedMutexGuard<Machine> {
+        let _claim = self.claims.subscribe();
+        self.claimed.notify_waiters();
+        self.machine.clone().lock_owned().await
+    }
+
+    pub(super) fn is_claimed(&self) -> bool {
+        self.claims.receiver_count() > 0
+    }
+
+    /// Completes once a caller waits in [`Self::claim_machine`].
+    pub(super) async fn claimed(&self) {
+        let claimed = self.claimed.notified();
+        if !self.is_claimed() {
+            claimed.await;
+        }
     }
 
     pub(super) fn wake(&self) {
@@ -244,7 +273,6 @@ pub(super) fn follow(driver: Arc<Driver>, vm: Arc<Vm>) {
         tokio::select! {
             () = relay => {}
             () = watchdog::run(&vm) => {}
-            () = Box::pin(state_disks::follow(&driver, &vm)) => {}
         }
     });
 }

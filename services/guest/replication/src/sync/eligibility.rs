@@ -19,7 +19,7 @@ use quorate_formats::{
 use quorate_types::{GuestKind, Reason, Vmid};
 use replication_core::eligibility::{Storage, replicated_disks};
 
-use super::upkeep::{self, Found};
+use super::upkeep;
 use crate::{Error, Result, error::rejected, store};
 
 /// The ID of each replicated disk's volume, by its key. An obstacle in the cluster or on the replica's node does not keep the VM
@@ -30,19 +30,10 @@ pub(super) async fn disks(
     config: &VmConfig,
 ) -> Result<BTreeMap<String, String>> {
     let cluster = Cluster { rule: QuorumRule::Majority, is_overridden: false };
-    let allows_async_state = allows_async_state(registry, vmid).await?;
-    let found = select(registry, (vmid, GuestKind::Vm, config), cluster, None, allows_async_state).await?;
+    let found = select(registry, (vmid, GuestKind::Vm, config), cluster, None).await?;
     found.map_err(|reasons| {
         let cause = format!("{reasons}; or disable its replication job");
         rejected(vmid, Reason::ReplicationUnsupported, cause)
-    })
-}
-
-/// The job's `async-efi-tpm`. It counts as set for an invalid or missing job, so that a mistake in the file does not block a start.
-pub(super) async fn allows_async_state(registry: &Registry, vmid: Vmid) -> Result<bool> {
-    Ok(match upkeep::job(registry, vmid).await? {
-        Found::Valid(job) => job.allows_async_state,
-        Found::Invalid | Found::Absent => true,
     })
 }
 
@@ -95,7 +86,6 @@ pub(crate) async fn check(
     registry: &Registry,
     (vmid, kind, config): (Vmid, GuestKind, &VmConfig),
     target: &str,
-    allows_async_state: bool,
 ) -> Result<Vec<String>> {
     let mut config = config.clone();
     let mut left_behind = Vec::new();
@@ -104,17 +94,13 @@ pub(crate) async fn check(
         left_behind = super::linked::assume_moved(registry, vmid, &mut config).await?;
     }
     let cluster = store::cluster(registry).await?;
-    let found = select(registry, (vmid, kind, &config), cluster, Some(target), allows_async_state).await?;
-    let disks = found.map_err(|reasons| rejected(vmid, Reason::ReplicationUnsupported, reasons))?;
+    let found = select(registry, (vmid, kind, &config), cluster, Some(target)).await?;
+    found.map_err(|reasons| rejected(vmid, Reason::ReplicationUnsupported, reasons))?;
     let selection = store::selection(registry, vmid, &config).await?;
     let excluded = selection.excluded.iter().map(|reference| {
         format!("{reference} has replicate=0, so the VM cannot be recovered on node '{target}'")
     });
-    let states = selection.volumes.iter().filter(|it| it.is_required && !disks.contains_key(&it.key));
-    let states = states.map(|it| {
-        format!("{} is copied up to a second after each change, which a failover in that time loses", it.key)
-    });
-    Ok(excluded.chain(left_behind).chain(states).collect())
+    Ok(excluded.chain(left_behind).collect())
 }
 
 /// Rejects a SATA disk that would be replicated from now on, if the installed QEMU can hang with it. The watchdog drains the disks
@@ -152,7 +138,6 @@ async fn select(
     (vmid, kind, config): (Vmid, GuestKind, &VmConfig),
     cluster: Cluster,
     target: Option<&str>,
-    allows_async_state: bool,
 ) -> Result<Result<BTreeMap<String, String>, String>> {
     let (storages, selection) =
         (registry.storages.storage_config().await?, store::selection(registry, vmid, config).await?);
@@ -183,17 +168,14 @@ async fn select(
                 continue;
             }
             None if key != EFI && key != TPM => {
-                "only attached disks can be replicated; start the VM to apply it"
+                "its change is pending, and only attached disks can be replicated; apply it with 'qm reboot', or with 'qm start' \
+                 if the VM is stopped, or discard it with 'qm set --revert'"
             }
-            None if selected.volume.format() != Format::Raw => {
-                "qcow2 images cannot be replicated; move the disk with --format raw"
+            None if key == TPM && selected.volume.format() != Format::Raw => {
+                "swtpm needs a raw volume; move the disk with --format raw"
             }
             None if class(name) == Storage::PrimaryOnly => {
                 "its storage is not available on the replica's node; enable it there, or move the disk"
-            }
-            None if !allows_async_state => {
-                "it can only be copied after each change, so a failover can lose the latest one; accept that with the \
-                 job's option --async-efi-tpm, or move it to a shared storage"
             }
             None => continue,
         };

@@ -162,13 +162,23 @@ pub(super) async fn is_alone(registry: &Registry, vmid: Vmid, record: &Record) -
 /// Writes the alone mark, which must precede the first write without the replica. A failure, as on a full disk, does not keep the
 /// VM paused, unless a quorum override may undo the commit of `stale`.
 pub(super) async fn mark_alone(driver: &Driver, record: &Record) -> Result<()> {
-    let (registry, vmid) = (&driver.registry, driver.vmid);
+    let is_overridden = driver.settings.lock().cluster.is_some_and(|cluster| cluster.is_overridden);
+    mark_alone_on(&driver.registry, driver.vmid, record, is_overridden).await
+}
+
+/// Like [`mark_alone`], without the guest's driver.
+pub(super) async fn mark_alone_on(
+    registry: &Registry,
+    vmid: Vmid,
+    record: &Record,
+    is_overridden: bool,
+) -> Result<()> {
     if is_alone(registry, vmid, record).await.unwrap_or(false) {
         return Ok(());
     }
     let written = write(registry, vmid, ALONE, &Generation { generation: record.generation }).await;
     match written {
-        Err(error) if !driver.settings.lock().cluster.is_some_and(|cluster| cluster.is_overridden) => {
+        Err(error) if !is_overridden => {
             warn(vmid, &error, "cannot mark that the VM runs without its replica");
             Ok(())
         }

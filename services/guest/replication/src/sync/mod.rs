@@ -11,10 +11,13 @@
 //! | `control.rs` | starts, offline writes, suspensions and migrations, for the rest of guestd |
 //! | `linked.rs` | making a linked clone independent before its replication begins |
 //! | `live.rs` | beginning and interrupting the replication of a running VM |
-//! | `resync.rs`, `compare.rs`, `blocks.rs` | opening an export and copying to it; comparing the copies; hashing a volume |
-//! | `state_disks.rs` | the copy of the UEFI variables and the TPM's state |
+//! | `resync.rs`, `compare.rs` | opening an export and copying to it; comparing the copies |
+//! | `view.rs`, `blocks.rs` | reading a volume of any format in parallel; reading and hashing one block |
+//! | `catch_up.rs` | the resync of a stopped VM |
+//! | `state_disks.rs`, `gates.rs`, `flash.rs` | copying the UEFI variables and the TPM's state; holding their writes; the flash chip's NBD server |
 //! | `local.rs`, `witness.rs` | this node's stamp, marks and saved bitmaps; the proof that its idle copy is unchanged |
 //! | `replica.rs`, `volumes.rs`, `service.rs` | the export; the replica's volumes; `SyncReplicaService` |
+//! | `snapshots/` | the replica's copy of the guest's snapshots |
 //! | `inspect.rs` | the evidence that the other node asks for |
 //! | `upkeep.rs` | keeping the job, the record and the local state consistent |
 //! | `destroyed.rs`, `superseded.rs` | deleting a replica whose node has missed the guest's deletion; one that another node has replaced |
@@ -23,11 +26,14 @@
 
 mod actions;
 mod blocks;
+mod catch_up;
 mod compare;
 pub(crate) mod control;
 pub(crate) mod destroyed;
 pub(crate) mod driver;
 pub(crate) mod eligibility;
+mod flash;
+pub(crate) mod gates;
 mod inspect;
 mod linked;
 mod live;
@@ -37,10 +43,12 @@ pub(crate) mod replica;
 mod resync;
 mod round;
 mod service;
+mod snapshots;
 mod state_disks;
 pub(crate) mod status;
 mod superseded;
 pub(crate) mod upkeep;
+mod view;
 mod volumes;
 mod witness;
 

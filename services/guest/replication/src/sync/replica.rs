@@ -90,6 +90,13 @@ pub(super) async fn end_export(driver: &Driver) -> Result<()> {
     end(&driver.registry, driver.vmid, &mut driver.export().await).await
 }
 
+/// Lets the export open its qcow2 images, after the source of a live migration has given them up.
+pub(super) async fn open_deferred(driver: &Driver) -> Result<()> {
+    let export = driver.export().await;
+    let Some(export) = export.as_ref() else { return Ok(()) };
+    export.open_deferred().await.map_err(|cause| failed(driver.vmid, cause))
+}
+
 /// The latest record, if it names the caller as the node with the other copy.
 pub(super) async fn record_for(registry: &Registry, vmid: Vmid, caller: &str) -> Result<Stored<Record>> {
     let stored = store::sync_record(registry, vmid, Read::Latest).await?;
@@ -273,7 +280,12 @@ pub(super) async fn open(
         let image =
             aio::image(&registry.volumes, &check_owned(registry, vmid, &record, &volume.volume_id).await?)
                 .await?;
-        disks.push(Disk { key: volume.key, image, bytes: volume.bytes });
+        disks.push(Disk {
+            key: volume.key,
+            image,
+            bytes: volume.bytes,
+            is_in_use: !request.migration_id.is_empty(),
+        });
     }
     let (address, mut response) =
         (peer::own_address(registry, "").await?, api::OpenReplicaResponse::default());

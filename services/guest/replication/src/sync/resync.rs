@@ -7,6 +7,7 @@ use guestd_qemu::replication::{
     self as qemu, client as nbd,
     copy::{self, Progress},
     export::write_key,
+    power,
 };
 use quorate_daemon::{
     client::deadline,
@@ -14,19 +15,22 @@ use quorate_daemon::{
     scoped::{ScopedIp, needs_zone},
     telemetry::chain,
 };
+use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_proto::guest::v1 as api;
 use quorate_types::Vmid;
 use replication_core::{
+    Record, State,
     primary::{Action, Intent, Outcome},
     replica::{ExportId, Offer},
 };
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    CALL_TIMEOUT, client, compare,
+    CALL_TIMEOUT, actions, catch_up, client, compare,
     driver::Driver,
     other_node, peer_error, replica,
     round::{Machine, Step},
+    snapshots,
 };
 use crate::{
     Result,
@@ -45,13 +49,10 @@ pub(super) struct Job {
 }
 
 enum Work {
-    Compare(AbortOnDropHandle<Result<()>>),
+    /// It returns `false` if it has copied snapshots instead, which ends the export.
+    Compare(AbortOnDropHandle<Result<bool>>),
     /// `keys` are the disks that are left; QEMU copies the last one.
-    Copy {
-        keys: Vec<String>,
-        copied: u64,
-        bytes_per_second: u64,
-    },
+    Copy { keys: Vec<String>, copied: u64, bytes_per_second: u64 },
 }
 
 impl Machine {
@@ -74,6 +75,7 @@ impl Machine {
 async fn disks(step: &Step<'_>) -> Result<Vec<api::ReplicaVolume>> {
     let (disks, sizes) = match step.vm {
         Some(vm) => (vm.replication.state().disks, qemu::sizes(vm).await?),
+        None if step.intent == Intent::Stop => (catch_up::disks(step).await?, BTreeMap::new()),
         None => (step.goal.disks.cloned().unwrap_or_default(), BTreeMap::new()),
     };
     let mut described = Vec::new();
@@ -101,8 +103,27 @@ pub(super) async fn open(step: &Step<'_>, machine: &mut Machine) -> Result<Outco
         let request = api::PrepareReplicaRequest { vmid: vmid.get(), generation, volumes };
         client.prepare_replica(deadline(request, CALL_TIMEOUT)).await.map_err(on_peer)?;
     }
+    // A replica that lacks a snapshot gets it before a comparison.
+    let is_resync = record.state != State::Current && step.intent != Intent::Receive;
+    let lacks_snapshot = is_resync && !snapshots::survey_now(step.driver, record).await?.due.is_empty();
+    let (endpoint, is_stamped) = connect(step.driver, record, disks, step.goal.migration_id).await?;
+    let offer = Offer { export: ExportId(endpoint.id), is_stamped: is_stamped && !lacks_snapshot };
+    machine.endpoint = Some(endpoint);
+    Ok(Outcome::Opened(offer))
+}
+
+/// Has the other node export these volumes. Returns the export, and whether the copy has a stamp of the record's generation.
+pub(super) async fn connect(
+    driver: &Driver,
+    record: &Record,
+    disks: Vec<api::ReplicaVolume>,
+    migration_id: &str,
+) -> Result<(Endpoint, bool)> {
+    let (registry, vmid, generation) = (&driver.registry, driver.vmid, record.generation);
+    let node = other_node(registry, record);
+    let (mut client, on_peer) = (client(registry, node)?, |status| peer_error(vmid, node, status));
     let keys: Vec<String> = disks.iter().map(|disk| disk.key.clone()).collect();
-    let migration_id = step.goal.migration_id.to_owned();
+    let migration_id = migration_id.to_owned();
     let request = api::OpenReplicaRequest { vmid: vmid.get(), generation, volumes: disks, migration_id };
     let offer = client.open_replica(deadline(request, CALL_TIMEOUT)).await.map_err(on_peer)?.into_inner();
     let invalid = || failed(vmid, format!("node '{node}' has offered an invalid address"));
@@ -116,8 +137,7 @@ pub(super) async fn open(step: &Step<'_>, machine: &mut Machine) -> Result<Outco
     write_key(&key_directory, &offer.key).map_err(|cause| failed(vmid, cause))?;
     let endpoint = Endpoint { id: offer.export_id, host: host.to_string(), port, key_directory };
     nbd::flush(&endpoint, &keys, CALL_TIMEOUT).await.map_err(|cause| failed(vmid, cause))?;
-    machine.endpoint = Some(endpoint);
-    Ok(Outcome::Opened(Offer { export: ExportId(offer.export_id), is_stamped: offer.stamped }))
+    Ok((endpoint, offer.stamped))
 }
 
 pub(super) async fn seal(step: &Step<'_>, ExportId(export_id): ExportId) -> Result<()> {
@@ -152,8 +172,10 @@ pub(super) async fn poll(step: &Step<'_>, machine: &mut Machine, action: &Action
     };
     let is_done = match &mut work {
         Work::Compare(task) if task.is_finished() => {
-            task.await
-                .map_err(|error| failed(step.vmid(), format!("the comparison has failed: {error}")))??;
+            let lost = |error| failed(step.vmid(), format!("the comparison has failed: {error}"));
+            if !task.await.map_err(lost)?? {
+                return Ok(Outcome::Failed);
+            }
             true
         }
         Work::Compare(_) => false,
@@ -169,14 +191,24 @@ pub(super) async fn poll(step: &Step<'_>, machine: &mut Machine, action: &Action
 }
 
 async fn start(step: &Step<'_>, machine: &Machine, action: &Action) -> Result<Work> {
-    let vm = step.vm()?;
     if let Action::Compare(export) = action {
         let (driver, record) = (step.driver.clone(), step.stored()?.value.clone());
         let (endpoint, disks) = (machine.endpoint(driver.vmid, *export)?, disks(step).await?);
+        // The comparison reads a qcow2 image beside QEMU, which may still have the places of earlier writes in its cache.
+        let is_qcow2 = |disk: &api::ReplicaVolume| {
+            disk.volume_id.parse::<VolumeId>().is_ok_and(|volume| volume.format() == Format::Qcow2)
+        };
+        if let Some(vm) = step.vm.filter(|_| disks.iter().any(is_qcow2)) {
+            actions::flush_local(step.registry, vm).await?;
+            power::resume(vm).await?;
+        }
         let (done, finished) = tokio::sync::oneshot::channel::<()>();
         let task = tokio::spawn(async move {
             let _done = done;
-            compare::repair(&driver, &record, &endpoint, &disks).await
+            if Box::pin(snapshots::replay(&driver, &record)).await? {
+                return Ok(false);
+            }
+            compare::repair(&driver, &record, &endpoint, &disks).await.map(|()| true)
         });
         let driver = step.driver.clone();
         tokio::spawn(async move {
@@ -186,6 +218,7 @@ async fn start(step: &Step<'_>, machine: &Machine, action: &Action) -> Result<Wo
         });
         return Ok(Work::Compare(AbortOnDropHandle::new(task)));
     }
+    let vm = step.vm()?;
     let keys: Vec<String> = vm.replication.state().disks.into_keys().rev().collect();
     let bytes_per_second = step.driver.settings.lock().bytes_per_second;
     if let Some(key) = keys.last() {

@@ -24,7 +24,14 @@ use replication_core::{
 };
 use tokio::time::timeout;
 
-use super::{actions, driver::Driver, local, refused, resync::Job, upkeep, witness};
+use super::{
+    actions,
+    catch_up::{self, Need},
+    driver::Driver,
+    local, refused,
+    resync::Job,
+    upkeep, witness,
+};
 use crate::{Result, error::failed, store::Stored};
 
 /// The pause between rounds while the replica is not current, or an action has failed.
@@ -42,10 +49,10 @@ pub(super) struct Machine {
     pub(super) primary: Primary,
     /// The export that was opened last.
     pub(super) endpoint: Option<Endpoint>,
+    /// The ID of that export, while the replica of the stopped VM catches up through it.
+    pub(super) catch_up_export: Option<u64>,
     /// The comparison or the copy that is running.
     pub(super) job: Option<Job>,
-    /// By volume: the export during which a state disk was sent, and the hash of that content.
-    pub(super) sent_states: BTreeMap<String, (u64, Vec<u8>)>,
     /// A VM has exited since the last complete round, or still runs.
     pub(super) had_vm: bool,
 }
@@ -136,9 +143,19 @@ pub(super) async fn run(driver: &Arc<Driver>, machine: &mut Machine, goal: Goal<
             Some(vm) if !vm.replication.is_enabled() => return Ok(End::Idle),
             Some(vm) if vm.run_state().incoming.is_some() => return Ok(End::Wait(BUSY_INTERVAL)),
             Some(vm) => Some(observe(vm).await?),
-            None if goal.intent.is_none() && !machine.had_vm => return Ok(End::Idle),
             None => None,
         };
+        let mut is_idle = false;
+        if vm.is_none() && goal.intent.is_none() && !machine.had_vm {
+            match catch_up::need(driver, machine).await? {
+                _ if driver.is_claimed() => return Ok(End::Wait(BUSY_INTERVAL)),
+                Need::Now => is_idle = true,
+                // The core has to end its attempt.
+                _ if machine.primary.is_catching_up() => {}
+                Need::Later(pause) => return Ok(End::Wait(pause)),
+                Need::None => return Ok(End::Idle),
+            }
+        }
         machine.had_vm |= vm.is_some();
         let is_stopping = vm.as_ref().is_none_or(|vm| vm.replication.stopping.is_cancelled())
             || observed.is_some_and(|observed| observed.has_shut_down);
@@ -166,10 +183,11 @@ pub(super) async fn run(driver: &Arc<Driver>, machine: &mut Machine, goal: Goal<
             Some(_) => None,
         };
         let step = Step { registry, driver, goal, intent, stored: stored.as_ref(), vm: vm.as_ref() };
-        let (action, copy) = choose(&step, machine, observed).await?;
+        let (action, copy) = choose(&step, machine, observed, is_idle).await?;
         if stored.is_some() || action.is_some() {
             machine.cancel_job_unless(action.as_ref());
         }
+        catch_up::follow(driver, machine);
         let Some(action) = action else {
             return read_error.map_or_else(|| Ok(conclude(&step, machine, observed)), Err);
         };
@@ -180,11 +198,18 @@ pub(super) async fn run(driver: &Arc<Driver>, machine: &mut Machine, goal: Goal<
             Action::CommitMigration(value) => {
                 return Ok(End::Switch(Stored { value, version: step.stored()?.version }));
             }
+            // A start must not wait for a replica that hangs.
+            Action::Call(_) | Action::FlushReplica(_) if is_idle => tokio::select! {
+                outcome = Box::pin(actions::execute(&step, machine, &action)) => outcome,
+                () = driver.claimed() => Ok(Outcome::Failed),
+            },
             _ => Box::pin(actions::execute(&step, machine, &action)).await,
         };
         tracing::debug!(vmid = vmid.get(), ?action, ?outcome, "replication");
         machine.primary.report(since_boot(), &action, *outcome.as_ref().unwrap_or(&Outcome::Failed));
+        catch_up::follow(driver, machine);
         match outcome {
+            Ok(Outcome::Running) if is_idle => return Ok(End::Wait(catch_up::INTERVAL)),
             Ok(Outcome::Running) => return Ok(End::Wait(BUSY_INTERVAL)),
             Ok(_) => last_failure = None,
             Err(error) => {
@@ -218,6 +243,7 @@ async fn choose(
     step: &Step<'_>,
     machine: &mut Machine,
     observed: Option<Observed>,
+    is_idle: bool,
 ) -> Result<(Option<Action>, LocalCopy)> {
     let (registry, vmid, record) = (step.registry, step.vmid(), step.stored.map(|stored| &stored.value));
     let open_volumes = step.vm.map(|vm| vm.replication.state().volumes);
@@ -237,9 +263,13 @@ async fn choose(
     let is_detached = observed.is_some_and(|observed| observed.vm.graph == Graph::Detached);
     let has_other_volumes =
         record.zip(open_volumes.as_ref()).is_some_and(|(record, open)| !open.keys().eq(&record.volumes));
-    step.driver.status.lock().needs_restart = has_other_volumes;
+    let needs_restart = match step.vm {
+        Some(vm) => has_other_volumes || super::gates::lacks_relay(registry, vm).await,
+        None => false,
+    };
+    step.driver.status.lock().needs_restart = needs_restart;
     let is_suspended = step.driver.settings.lock().is_suspended()
-        || has_other_volumes
+        || needs_restart
         || record.is_some_and(|record| record.is_diverged)
         || is_detached && observed.is_some_and(|observed| observed.is_migrating);
     // The record may not expect a detached VM on this node. The lease decides about such a VM, which may be the only instance.
@@ -254,6 +284,7 @@ async fn choose(
         open_volumes: open_volumes.as_ref(),
         copy: &copy,
         is_unchanged,
+        is_idle,
         saved_bitmap,
         is_exporting,
         is_suspended,
@@ -269,11 +300,14 @@ async fn choose(
 
 /// Ends a round in which the core has nothing more to do.
 fn conclude(step: &Step<'_>, machine: &mut Machine, observed: Option<Observed>) -> End {
-    let Some(Observed { vm, .. }) = observed else {
-        machine.had_vm = false;
-        return End::Idle;
-    };
     let is_current = step.stored.is_some_and(|stored| stored.value.state == State::Current);
+    let Some(Observed { vm, .. }) = observed else {
+        return match std::mem::take(&mut machine.had_vm) {
+            _ if is_current => End::Idle,
+            true => End::Wait(catch_up::INTERVAL),
+            false => End::Wait(catch_up::pause(machine)),
+        };
+    };
     let is_calm = (is_current || step.driver.settings.lock().is_inactive) && vm.run != Run::Held;
     End::Wait(if is_calm { CALM_INTERVAL } else { BUSY_INTERVAL })
 }

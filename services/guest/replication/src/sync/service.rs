@@ -4,11 +4,7 @@ use guestd_registry::ResponseStream;
 use quorate_proto::guest::v1::{self as api, sync_replica_service_server::SyncReplicaService};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{
-    compare, inspect,
-    ops::{resize, snapshot},
-    replica, state_disks, volumes,
-};
+use super::{compare, inspect, ops::resize, replica, snapshots, state_disks, volumes};
 use crate::{Service, peer};
 
 #[quorate_service_macro::service]
@@ -70,8 +66,21 @@ impl SyncReplicaService for Service {
         &self,
         request: Request<api::SnapshotReplicaRequest>,
     ) -> Result<Response<api::SnapshotReplicaResponse>, Status> {
-        self.serve_peer(request, async |it, node, body| snapshot::snapshot(&it.registry, &node, body).await)
-            .await
+        self.serve_peer(request, async |it, node, body| snapshots::change(&it, &node, body).await).await
+    }
+
+    async fn reconcile_replica_snapshots(
+        &self,
+        request: Request<api::ReconcileReplicaSnapshotsRequest>,
+    ) -> Result<Response<api::ReconcileReplicaSnapshotsResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| snapshots::reconcile(&it, &node, body).await).await
+    }
+
+    async fn store_replica_snapshot(
+        &self,
+        request: Request<Streaming<api::StoreReplicaSnapshotRequest>>,
+    ) -> Result<Response<api::StoreReplicaSnapshotResponse>, Status> {
+        self.serve_peer(request, async |it, node, body| snapshots::receive(&it, &node, body).await).await
     }
 
     async fn write_replica_state(

@@ -1,105 +1,128 @@
-//! Copies the UEFI variables and the TPM's state, whose writes do not pass through a `quorum` node.
+//! Copies the UEFI variables and the TPM's state, each as a whole. `gates.rs` does so for each change.
 
 use std::{
     fs,
-    path::PathBuf,
-    time::{Duration, SystemTime},
+    path::{Path, PathBuf},
+    time::SystemTime,
 };
 
+use guest_core::command_line::firmware::VARIABLE_BYTES_4M;
 use guestd_qemu::{
-    replication::{State, graph},
+    replication::state_disks::{Gates, flash_image},
+    tpm,
     vm::Vm,
 };
 use guestd_registry::Registry;
-use quorate_daemon::client::deadline;
+use quorate_daemon::{client::deadline, clock::since_boot};
 use quorate_formats::guest::VolumeId;
 use quorate_proto::guest::v1::{self as api, WriteReplicaStateRequest as Part};
 use quorate_types::Vmid;
-use replication_core::Record;
-use tokio::time::{Instant, sleep};
+use replication_core::{Record, State};
+use tokio::time::Instant;
 use tonic::Streaming;
 
-use super::{CALL_TIMEOUT, blocks, client, driver::Driver, peer_error, replica, round::Machine};
-use crate::{
-    Error, Replication, Result,
-    error::failed,
-    peer,
-    store::{self, Read},
-};
+use super::{CALL_TIMEOUT, client, driver::Driver, flash, other_node, peer_error, replica};
+use crate::{Error, Replication, Result, error::failed};
 
 /// The head of a volume that holds the state. The rest is the storage's rounding.
 const BYTES_MAX: u64 = 8 << 20;
 const CHUNK_BYTES: usize = 1 << 20;
-/// How often a state is read while it keeps changing.
-const READ_ATTEMPTS: usize = 5;
 
-/// Interval between the checks for a change. swtpm writes through a mapping, of which inotify reports nothing.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long a current replica may lack a change. It covers a restart of the other `guestd`.
-const DELAY_MAX: Duration = Duration::from_secs(5);
-
-/// Why the replica lacks a state.
-pub(super) enum Unsent {
-    /// This node's volume cannot be read, so the replica may have the better copy.
-    Unreadable(Error),
-    /// The other `guestd` does not respond.
-    Unanswered(Error),
-    /// The replica has failed to store it, and may have a part of it.
-    Rejected(Error),
+/// Where a state is read.
+#[derive(Clone, Copy)]
+pub(super) enum Source<'a> {
+    Volume,
+    /// The gate's copy of the UEFI variables.
+    Image(&'a Path),
 }
 
-impl From<Error> for Unsent {
-    fn from(error: Error) -> Self {
-        Self::Unreadable(error)
+/// A state as it was read.
+pub(super) struct Content {
+    data: Vec<u8>,
+    /// The time before the read, which orders the contents during one export.
+    sequence: u64,
+}
+
+impl Source<'_> {
+    pub(super) async fn read(self, registry: &Registry, id: &str) -> Result<Content> {
+        let sequence = since_boot().as_nanos() as u64;
+        let mut data = match self {
+            Self::Volume => registry.volumes.read_head(&id.parse()?, BYTES_MAX).await?,
+            Self::Image(path) => fs::read(path).map_err(Error::file(path))?,
+        };
+        data.truncate(match self {
+            Self::Volume => tpm::used_part(&data).len(),
+            Self::Image(_) => VARIABLE_BYTES_4M as usize,
+        });
+        Ok(Content { data, sequence })
     }
 }
 
-impl Unsent {
-    pub(super) fn into_error(self) -> Error {
-        let (Self::Unreadable(error) | Self::Unanswered(error) | Self::Rejected(error)) = self;
-        error
+/// The other node's copy, during one export.
+pub(super) struct Destination<'a> {
+    pub(super) registry: &'a Registry,
+    pub(super) vmid: Vmid,
+    pub(super) record: &'a Record,
+    pub(super) export_id: u64,
+}
+
+impl Destination<'_> {
+    /// Sends all states of a VM whose replica is attached.
+    pub(super) async fn send_all(&self, vm: &Vm) -> Result<()> {
+        if vm.replication.state().state_volumes().next().is_none() {
+            return Ok(());
+        }
+        let gates = Gates::load(&vm.directory).await;
+        let gates =
+            gates.ok_or_else(|| failed(self.vmid, "its UEFI variables or TPM state are not attached"))?;
+        if let Some(id) = &gates.efi {
+            self.send(id, Source::Image(&flash_image(&vm.directory))).await?;
+        }
+        match &gates.tpm {
+            Some(id) => self.send(id, Source::Volume).await,
+            None => Ok(()),
+        }
     }
-}
 
-fn volumes(state: &State) -> impl Iterator<Item = &String> {
-    state.volumes.keys().filter(|id| !state.disks.values().any(|disk| disk == *id))
-}
-
-/// Sends the states of a running VM after each write, and never returns.
-pub(super) async fn follow(driver: &Driver, vm: &Vm) {
-    let follow_one = async |id: &String| {
-        let mut path = None;
-        // A write sets the time before it changes the data, so each change is sent twice.
-        let (mut times, mut sent_at) = ([None; 2], Instant::now());
-        loop {
-            sleep(POLL_INTERVAL).await;
-            let checked = async {
-                let time = Some(modified(&driver.registry, id, &mut path).await?);
-                if times != [time; 2] {
-                    send_if_current(driver, vm).await?;
-                }
-                times = [times[1], time];
-                Ok(())
-            };
-            match checked.await {
-                Ok(()) => sent_at = Instant::now(),
-                Err(Unsent::Unreadable(error)) => driver.note_failure(&error),
-                Err(Unsent::Unanswered(error)) if sent_at.elapsed() < DELAY_MAX => {
-                    driver.note_failure(&error)
-                }
-                // The driver makes a disconnected replica stale.
-                Err(Unsent::Unanswered(error) | Unsent::Rejected(error)) => {
-                    driver.note_failure(&error);
-                    graph::yank(vm).await.unwrap_or_else(|error| driver.note_failure(&error.into()));
-                    driver.round_due.notify_one();
-                }
+    /// Sends a state until it is the same afterwards. A read may have met a write, and a call may have overtaken the gate's.
+    pub(super) async fn send(&self, id: &str, source: Source<'_>) -> Result<()> {
+        let (began, mut content) = (Instant::now(), source.read(self.registry, id).await?);
+        // The VM has not run since its migration from the replica's node.
+        if matches!(source, Source::Image(_))
+            && self.record.state == State::Current
+            && flash::is_blank(&content.data)
+        {
+            return Ok(());
+        }
+        while began.elapsed() < CALL_TIMEOUT {
+            let written = self.write(id, &content).await;
+            let sent = std::mem::replace(&mut content, source.read(self.registry, id).await?);
+            if sent.data == content.data {
+                return written;
             }
         }
-    };
-    let state = vm.replication.state();
-    futures_util::future::join_all(volumes(&state).map(follow_one)).await;
-    std::future::pending().await
+        Err(failed(self.vmid, format!("{id} changes constantly")))
+    }
+
+    /// Replaces the content of the replica's volume, durably.
+    pub(super) async fn write(&self, id: &str, Content { data, sequence }: &Content) -> Result<()> {
+        let (vmid, node) = (self.vmid, other_node(self.registry, self.record));
+        let first = Part {
+            vmid: vmid.get(),
+            generation: self.record.generation,
+            volume_id: id.to_owned(),
+            export_id: self.export_id,
+            sequence: *sequence,
+            ..Part::default()
+        };
+        let chunks =
+            data.chunks(CHUNK_BYTES).map(|chunk| Part { data: chunk.to_vec().into(), ..Part::default() });
+        let messages: Vec<Part> =
+            [first].into_iter().chain(chunks).chain([Part { complete: true, ..Part::default() }]).collect();
+        let request = deadline(tokio_stream::iter(messages), CALL_TIMEOUT);
+        let written = client(self.registry, node)?.write_replica_state(request).await;
+        written.map(drop).map_err(|status| peer_error(vmid, node, status))
+    }
 }
 
 /// The time of the last write to a volume's file or device. `path` caches its location.
@@ -116,72 +139,6 @@ pub(super) async fn modified(
     *path = Some(file.clone());
     let storage = registry.storages.storage(volume.storage()).await?;
     storage.io_as(move || fs::metadata(&file).and_then(|it| it.modified()).map_err(Error::file(&file))).await
-}
-
-/// Sends the changed states of a running VM, unless its replica is not current.
-pub(super) async fn send_if_current(driver: &Driver, vm: &Vm) -> Result<(), Unsent> {
-    let registry = &driver.registry;
-    let mut machine = driver.machine.lock().await;
-    let (state, stored) = (vm.replication.state(), store::sync_record(registry, vm.vmid, Read::Local).await?);
-    let is_current =
-        |record: &Record| record.state == replication_core::State::Current && record.primary == registry.node;
-    let Some((export, record)) = state.export.as_ref().zip(stored.map(|it| it.value).filter(is_current))
-    else {
-        return Ok(());
-    };
-    tokio::select! {
-        biased;
-        // The VM needs the driver, and the next resync sends the states.
-        () = vm.replication.broken() => Ok(()),
-        () = vm.replication.stopping.cancelled() => Ok(()),
-        sent = send((registry, vm.vmid), &record, &mut machine, &state, export.id) => sent,
-    }
-}
-
-/// Sends each state that has changed since it was last sent during this export.
-pub(super) async fn send(
-    (registry, vmid): (&Registry, Vmid),
-    record: &Record,
-    machine: &mut Machine,
-    state: &State,
-    export: u64,
-) -> Result<(), Unsent> {
-    for id in volumes(state) {
-        let data = read(registry, vmid, id).await?;
-        let sent = (export, blocks::hash(&data));
-        if machine.sent_states.get(id) == Some(&sent) {
-            continue;
-        }
-        machine.sent_states.remove(id);
-        let (generation, volume_id) = (record.generation, id.clone());
-        let first = Part { vmid: vmid.get(), generation, volume_id, ..Part::default() };
-        let chunks =
-            data.chunks(CHUNK_BYTES).map(|chunk| Part { data: chunk.to_vec().into(), ..Part::default() });
-        let messages: Vec<Part> =
-            [first].into_iter().chain(chunks).chain([Part { complete: true, ..Part::default() }]).collect();
-        let request = deadline(tokio_stream::iter(messages), CALL_TIMEOUT);
-        let written = client(registry, &record.replica)?.write_replica_state(request).await;
-        written.map_err(|status| {
-            let is_unanswered = std::error::Error::source(&status).is_some() || peer::is_unanswered(&status);
-            let error = peer_error(vmid, &record.replica, status);
-            if is_unanswered { Unsent::Unanswered(error) } else { Unsent::Rejected(error) }
-        })?;
-        machine.sent_states.insert(id.clone(), sent);
-    }
-    Ok(())
-}
-
-/// Reads until two results are equal, because the VM may be writing.
-async fn read(registry: &Registry, vmid: Vmid, id: &str) -> Result<Vec<u8>> {
-    let (volume, mut last) = (id.parse()?, None);
-    for _ in 0..READ_ATTEMPTS {
-        let data = registry.volumes.read_head(&volume, BYTES_MAX).await?;
-        if last.as_ref() == Some(&data) {
-            return Ok(data);
-        }
-        last = Some(data);
-    }
-    Err(failed(vmid, format!("{volume} changes constantly")))
 }
 
 /// Writes a complete state to this node's copy.
@@ -206,9 +163,20 @@ pub(super) async fn receive(
     }
     // A start on this node waits for that lock, so the role cannot change during the write.
     let driver = Driver::of(replication, vmid);
-    let _export = driver.export().await;
+    let export = driver.export().await;
     let record = replica::authorize(registry, vmid, caller, first.generation).await?;
     let volume = replica::check_owned(registry, vmid, &record, &first.volume_id).await?;
+    if first.export_id != 0 {
+        if replica::id_of(&export) != Some(first.export_id) {
+            return Err(super::refused(vmid, &replication_core::Error::ExportEnded));
+        }
+        let mut latest = driver.received_states.lock();
+        let call = (first.export_id, first.sequence);
+        if latest.get(&first.volume_id).is_some_and(|last| last.0 == call.0 && last.1 > call.1) {
+            return Err(failed(vmid, "a later state has arrived first; retry"));
+        }
+        latest.insert(first.volume_id.clone(), call);
+    }
     data.truncate(match volume.is_file() {
         true => data.len(),
         false => registry.volumes.volume(&volume).await?.virtual_bytes as usize,

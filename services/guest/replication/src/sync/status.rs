@@ -23,7 +23,7 @@ const LOG_LINES_MAX: usize = 200;
 /// The period over which the rate of a copy is measured.
 const RATE_PERIOD: Duration = Duration::from_secs(2);
 /// Interval between the checks of a caller that waits for a resync.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The status of a job in memory. A restart of guestd clears it.
 #[derive(Debug, Default)]
@@ -141,8 +141,7 @@ pub(crate) fn describe(replication: &Replication, id: JobId, job: &mut api::Repl
     let Some(driver) = replication.drivers.find(id.vmid) else { return };
     let status = driver.status.lock();
     job.restart_needed |= vm.is_some() && status.needs_restart;
-    job.progress =
-        status.progress.clone().filter(|_| vm.is_some() && job.state() == api::ReplicationState::Syncing);
+    job.progress = status.progress.clone().filter(|_| job.state() == api::ReplicationState::Syncing);
     (job.failures, job.error) = (status.failures, status.error.clone());
     job.missing_snapshots.clone_from(&status.missing_snapshots);
     if let Some((began, duration)) = status.last_attempt {
@@ -182,16 +181,19 @@ pub(crate) async fn run_now(replication: &Replication, id: JobId, wait: bool) ->
             let status = driver.status.lock();
             ((status.failures > failures).then(|| status.error.clone()), status.needs_restart)
         };
-        let obstacle = match replication.registry.vm(vmid) {
-            None => "a resync needs the running VM; start it",
+        let vm = replication.registry.vm(vmid);
+        if vm.is_none() {
+            super::catch_up::check_possible(&replication.registry, vmid, &record).await?;
+        }
+        let obstacle = match vm {
             Some(vm) if !is_possible(&vm) || needs_restart => {
                 "it was started without this replication; shut it down and start it again"
             }
-            Some(_) if wait && driver.settings.lock().is_suspended() => {
+            _ if wait && driver.settings.lock().is_suspended() => {
                 "its replication is suspended; see 'pvesr status'"
             }
-            Some(_) if !wait => return Ok(()),
-            Some(_) => {
+            _ if !wait => return Ok(()),
+            _ => {
                 error.map_or(Ok(()), |cause| Err(failed(vmid, cause)))?;
                 sleep(POLL_INTERVAL).await;
                 continue;

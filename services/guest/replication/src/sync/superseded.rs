@@ -3,9 +3,9 @@
 //! It is the only second copy until the new replica is current, so it is deleted only then.
 
 use quorate_client::Priority;
-use replication_core::State;
+use replication_core::replica::is_superseded;
 
-use super::{driver::Driver, local, upkeep, volumes};
+use super::{driver::Driver, local, snapshots, upkeep, volumes};
 use crate::{
     Result,
     store::{self, Read},
@@ -23,7 +23,7 @@ pub(super) enum Copy {
 /// Deletes the volumes of such a copy if that is due. One with writes or snapshots of its own is left to the admin.
 pub(super) async fn delete_copy(driver: &Driver) -> Result<Copy> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
-    let _export = driver.export().await;
+    let export = driver.export().await;
     let Some(record) = store::sync_record(registry, vmid, Read::Latest).await?.map(|stored| stored.value)
     else {
         return Ok(Copy::Settled);
@@ -43,13 +43,13 @@ pub(super) async fn delete_copy(driver: &Driver) -> Result<Copy> {
     if found.is_empty() {
         return Ok(Copy::Settled);
     }
-    let is_involved = [&record.primary, &record.replica].contains(&&registry.node)
-        || store::local_config(registry, vmid).await?.is_some()
+    let is_involved = store::local_config(registry, vmid).await?.is_some()
         || upkeep::migration_source(registry, vmid).await?.is_some();
-    if is_involved || record.state != State::Current {
+    if is_involved || !is_superseded(&record, &registry.node) {
         return Ok(Copy::Kept);
     }
     let node = &registry.node;
+    snapshots::discard(driver, &found.keys().cloned().collect(), &export).await?;
     for id in found.keys() {
         if registry.storages.native_snapshots(&id.parse()?).await?.is_empty() {
             volumes::free(registry, id).await?;

@@ -18,7 +18,7 @@ use replication_core::{Cause, Record, State};
 
 use super::{
     client, commit, control, destroyed, driver::Driver, inspect, inspect_peer, linked, live, local,
-    peer_error, replica, round, superseded, volumes,
+    peer_error, replica, round, snapshots, superseded, volumes,
 };
 use crate::{
     Error, Replication, Result,
@@ -262,6 +262,7 @@ async fn check(driver: &Arc<Driver>) -> Result<bool> {
         return forget(driver, is_owner).await.map(|()| false);
     };
     volumes::inherit(driver, &stored.value, false).await?;
+    Box::pin(snapshots::tidy(driver, &stored.value)).await?;
     if stored.value.primary == registry.node && is_owner {
         match job(registry, vmid).await? {
             Found::Valid(job) if job.removal.is_none() => {
@@ -312,23 +313,13 @@ async fn forget(driver: &Driver, is_owner: bool) -> Result<()> {
 }
 
 /// Writes the roles to the job, and looks for snapshots that the replica lacks.
-async fn follow(driver: &Driver, job: &Job, record: &Record) -> Result<()> {
-    let (registry, vmid) = (&driver.registry, driver.vmid);
+async fn follow(driver: &Arc<Driver>, job: &Job, record: &Record) -> Result<()> {
+    let registry = &driver.registry;
     let Stored { value: mut jobs, version } = store::jobs(registry, Read::Local).await?;
     if jobs.follow(job.id, &record.primary, &record.replica) {
         registry.store.compare_and_swap(REPLICATION_CFG, jobs.to_string(), version).await?;
     }
-    let config = registry.load_vm_config(vmid).await?.config;
-    let mut names: Vec<String> = config.snapshots().map(|(name, _)| name.to_owned()).collect();
-    if !names.is_empty() {
-        if record.state != State::Current {
-            return Ok(());
-        }
-        let found = inspect_peer(registry, vmid, &record.replica, false).await?;
-        names.retain(|name| found.volumes.iter().any(|volume| !volume.snapshots.contains(name)));
-    }
-    driver.status.lock().missing_snapshots = names;
-    Ok(())
+    Box::pin(snapshots::check(driver)).await
 }
 
 /// Detaches the replica, deletes its volumes if `is_full`, and then deletes the job and the record.

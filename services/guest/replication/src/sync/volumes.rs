@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use guestd_registry::{Registry, error::VolumeError};
 use quorate_daemon::telemetry::chain;
-use quorate_formats::guest::{VolumeId, references};
+use quorate_formats::guest::{VolumeId, references, volume::Format};
 use quorate_proto::guest::v1 as api;
+use quorate_storage::{Plugin, qcow2_memory};
 use quorate_types::{Reason, Vmid};
 use replication_core::{Error as Refusal, Record, State};
 use tonic::Code;
@@ -13,7 +14,7 @@ use tonic::Code;
 use super::{
     driver::Driver,
     local::{self, Owned},
-    refused, replica, witness,
+    refused, replica, snapshots, witness,
 };
 use crate::{
     Error, Replication, Result,
@@ -33,6 +34,11 @@ async fn size(registry: &Registry, volume: &VolumeId) -> Result<Option<u64>> {
     }
 }
 
+/// Whether this is a raw state disk, which has no key. Its file grows with what is written to it, and any excess is unused.
+fn has_any_size(volume: &VolumeId, wanted: &api::ReplicaVolume) -> bool {
+    wanted.key.is_empty() && volume.format() == quorate_formats::guest::volume::Format::Raw
+}
+
 /// Whether a volume with `found` bytes is the replica of an earlier disk of its name. After a failover, the VM would see the rest
 /// of that disk. A larger volume with snapshots is kept, because it is the same disk as it was before a rollback.
 async fn is_of_larger_disk(
@@ -43,8 +49,19 @@ async fn is_of_larger_disk(
 ) -> Result<bool> {
     let rounding = if volume.is_file() { 0 } else { ROUNDING_MAX };
     let is_larger = found.is_some_and(|bytes| bytes > wanted.bytes.saturating_add(rounding));
-    // A state disk has no key.
-    Ok(is_larger && !wanted.key.is_empty() && registry.storages.native_snapshots(volume).await?.is_empty())
+    Ok(is_larger
+        && !has_any_size(volume, wanted)
+        && registry.storages.native_snapshots(volume).await?.is_empty())
+}
+
+/// Gives a qcow2 image exactly this size, and any other volume at least this size. No export may run.
+pub(super) async fn set_size(registry: &Registry, volume: &VolumeId, bytes: u64) -> Result<()> {
+    let resize = move |plugin: &dyn Plugin, volume: &VolumeId| match plugin.open(volume)? {
+        image if image.format == Format::Qcow2 => qcow2_memory::set_size(&image.path, bytes),
+        image if image.virtual_bytes < bytes => plugin.resize(volume, bytes),
+        _ => Ok(()),
+    };
+    Ok(registry.storages.with_plugin(volume, resize).await?)
 }
 
 /// Deletes a volume of the replica. The guest's configuration names the same ID, but means the primary's volume.
@@ -78,6 +95,8 @@ pub(super) async fn prepare(
     {
         return Err(wrong_role(vmid, "its volumes have changed; retry"));
     }
+    // A new disk may have the name of a volume that a deleted snapshot had for itself.
+    snapshots::prune(&driver, &record, &export).await?;
     let (before, mut sizes) = (local::owned(registry, vmid, &record).await?, Vec::new());
     let reusable = reusable(registry, vmid, &record).await?;
     for id in request.volumes.iter().map(|volume| &volume.volume_id) {
@@ -104,17 +123,27 @@ pub(super) async fn prepare(
     let mut response = api::PrepareReplicaResponse::default();
     // A volume may be replaced only in a copy that cannot be promoted, and that the resync compares in full anyway.
     let stamp = local::stamp(registry, vmid).await?;
-    let may_replace = record.is_partial && stamp.is_none_or(|stamp| stamp.generation != record.generation);
+    let is_unstamped = stamp.is_none_or(|stamp| stamp.generation != record.generation);
+    let may_replace = record.is_partial && is_unstamped;
     for (wanted, mut found) in request.volumes.into_iter().zip(sizes) {
         let volume: VolumeId = wanted.volume_id.parse()?;
+        // A qcow2 image can follow a rollback or the copy of a snapshot to any size, and keeps its snapshots.
+        if is_unstamped
+            && volume.format() == Format::Qcow2
+            && found.is_some_and(|bytes| bytes != wanted.bytes)
+        {
+            replica::end(registry, vmid, &mut export).await?;
+            local::remove_stamp(registry, vmid).await?;
+            set_size(registry, &volume, wanted.bytes).await?;
+            continue;
+        }
         if may_replace && is_of_larger_disk(registry, &volume, &wanted, found).await? {
             replica::end(registry, vmid, &mut export).await?;
             local::remove_stamp(registry, vmid).await?;
             free(registry, &wanted.volume_id).await?;
             found = None;
         }
-        // A state disk has no key, and any length.
-        if found.is_some_and(|bytes| bytes >= wanted.bytes || wanted.key.is_empty()) {
+        if found.is_some_and(|bytes| bytes >= wanted.bytes || has_any_size(&volume, &wanted)) {
             continue;
         }
         // No bitmap lists the new blocks, whose content may differ from the primary's.
@@ -201,6 +230,10 @@ pub(super) async fn remove(
         ids.extend(owned.volumes.iter().cloned());
     }
     let reusable = reusable(registry, vmid, &record).await?;
+    if request.end_job && !is_diverged && !ids.is_empty() {
+        let discarded = snapshots::discard(&driver, &BTreeSet::new(), &export).await;
+        left_over.extend(discarded.err().map(|error| format!("the memory of a snapshot: {}", chain(&error))));
+    }
     for id in &ids {
         if is_diverged {
             left_over.push(format!("{id}: {}", Refusal::Diverged { node: registry.node.clone() }));

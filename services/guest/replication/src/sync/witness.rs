@@ -24,7 +24,10 @@ use replication_core::Record;
 use serde::{Deserialize, Serialize};
 
 use super::{driver::Driver, has_qemu, local, replica::ExportLock};
-use crate::{Error, Result, error::warn};
+use crate::{
+    Error, Result,
+    error::{failed, warn},
+};
 
 const FILE: &str = "witness.json";
 /// The positions of the written and the discarded sectors in a device's `stat`. Source: Linux, Documentation/block/stat.rst.
@@ -158,6 +161,24 @@ pub(super) async fn after_vm(driver: &Driver, vm: &Vm) {
     let tpm = state_disk::of(&loaded.config, TPM).ok().flatten().map(|(volume, _)| volume.to_string());
     let ids = vm.replication.state().volumes.into_keys().filter(|id| Some(id) != tpm.as_ref());
     take(&driver.registry, vm.vmid, ids.collect()).await;
+}
+
+/// Flushes the volumes of a stopped VM, and takes their witness.
+pub(super) async fn settle(driver: &Driver, record: &Record) -> Result<()> {
+    let (registry, vmid, export) = (&driver.registry, driver.vmid, driver.export().await);
+    remove(registry, vmid, &export).await?;
+    for id in &record.volumes {
+        // An LV has no device until it is opened.
+        registry.volumes.open_volume(&id.parse()?).await?;
+    }
+    take(registry, vmid, record.volumes.iter().cloned().collect()).await;
+    if is_unchanged(registry, vmid).await {
+        return Ok(());
+    }
+    Err(failed(
+        vmid,
+        "nothing would show a write to its disks during a resync; see the log of guestd, or start the VM",
+    ))
 }
 
 /// Removes the witness, which must happen before the first write of a VM, an export or an operation.

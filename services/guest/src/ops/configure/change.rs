@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use guest_core::new_volume::check_not_repeated;
 use guestd_registry::{
     LoadedConfig,
     engine::{self, Operation},
@@ -20,7 +21,7 @@ use quorate_types::{GuestKind, Vmid};
 use super::{
     boot_disk,
     container::resolve_container_value,
-    live_change,
+    live_change, live_limits,
     vm::{check_tpm_version, resolve_value},
 };
 use crate::{
@@ -141,6 +142,9 @@ pub(crate) async fn change_config(
     guest.check_digest(&request.digest)?;
     let changed = entries.iter().map(|entry| &entry.key).chain(delete).chain(revert).collect::<Vec<_>>();
     engine::check_settled(guests, &guest, |key| changed.iter().any(|one| *one == key))?;
+    if request.digest.is_empty() {
+        entries.iter().try_for_each(|entry| check_not_repeated(&guest.config, &entry.key, &entry.value))?;
+    }
     let is_running = guests.is_running(vmid);
     let template = entries.iter().rfind(|entry| entry.key == "template");
     let deletes_template = delete.iter().any(|key| key == "template").then_some(false);
@@ -174,6 +178,7 @@ pub(crate) async fn change_config(
     let digest = guest.written_digest().await;
     let mut update = SetConfigResponse { pending, digest, warnings, deleted_volumes: Vec::new() };
     live_change::apply(&mut guest, &keys, &mut update).await?;
+    live_limits::apply(&mut guest, &changed, &mut update).await?;
     hot_plug_cloud_init(&mut guest, &mut update).await;
     Ok(update)
 }

@@ -1,6 +1,7 @@
 //! What create and set generate for a container: volumes and MAC addresses.
 
 use guest_core::container::{IdMap, copy::renew_addresses};
+pub(crate) use guest_core::new_volume::bytes_of;
 use guestd_container::{
     stage::{self, Located},
     volumes::format,
@@ -17,11 +18,6 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::vm::{mac_address, mac_prefix};
 use crate::{error::Error, guests::Guests, ops::power::hookscript};
-
-/// The size in bytes of a volume of so many thousandths of a GiB, rounded up to whole MiB.
-pub(crate) fn bytes_of(size: u64) -> u64 {
-    (size * ((1 << 30) / 1000)).next_multiple_of(1 << 20)
-}
 
 /// Allocates an empty volume for a line, which is returned with that volume. It is a subvolume if the storage has those, unless
 /// the line names an image, which it is to take a copy of.

@@ -7,10 +7,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use guest_core::{
     command_line::{self, parts::Addition},
-    live::{self, Change},
+    live::{self, Change, applied},
 };
 use guestd_qemu::{
-    bridges, cgroup,
+    bridges, cgroup, compute,
     hot_plug::{self, change_medium, only, reconnect, set_balloon, set_limits, set_link, unplug},
     plan,
     vm::Vm,
@@ -21,7 +21,7 @@ use quorate_formats::guest::{
     Drive, VmConfig, cloud_init, drive,
     keys::KeyError,
     network::{self, Nic},
-    references, settings,
+    settings,
 };
 use quorate_proto::guest::v1::SetConfigResponse;
 use quorate_types::{GuestKind, Vmid};
@@ -88,6 +88,12 @@ pub(crate) async fn apply(
     if guest.admit(Intent::Control, Caller::USER).is_err() {
         return Ok(());
     }
+    // All keys are listed first, so that the whole request is completed after a crash.
+    vm.update_unfinished(|all| {
+        for key in keys {
+            all.entry((*key).to_owned()).or_default();
+        }
+    })?;
     if !apply_all(guest, &vm, keys, &mut update.warnings).await {
         tokio::spawn(finish(guest.guests().shared(), vm));
     }
@@ -141,7 +147,7 @@ async fn apply_all(
     warnings: &mut Vec<String>,
 ) -> bool {
     let mut is_complete = true;
-    for key in keys {
+    for key in live::in_order(&guest.config, keys) {
         match apply_recorded(guest, vm, key).await {
             Ok(()) => {}
             Err(Failure::Rejected(reason) | Failure::NotReleased(reason)) => {
@@ -156,11 +162,8 @@ async fn apply_all(
     is_complete
 }
 
-/// Lists the key as unfinished for as long as QEMU and the configuration may differ.
+/// Keeps the key listed as unfinished for as long as QEMU and the configuration may differ.
 async fn apply_recorded(guest: &mut Admitted<'_>, vm: &Vm, key: &str) -> Result<(), Failure> {
-    if !vm.run_state().unfinished_changes.contains_key(key) {
-        vm.update_unfinished(|all| all.insert(key.to_owned(), None)).map_err(text)?;
-    }
     let result = apply_one(guest, vm, key).await;
     let is_plugged = vm.run_state().unfinished_changes.get(key).is_some_and(Option::is_some);
     match result {
@@ -195,6 +198,7 @@ async fn apply_one(guest: &mut Admitted<'_>, vm: &Vm, key: &str) -> Result<(), F
         Some(Change::Store) => {}
         Some(Change::Cgroup) => cgroup::change(&guests.vms, vm, &settings::implemented(&next)).await?,
         Some(Change::Balloon) => set_balloon(vm, &next).await?,
+        Some(Change::Compute) => resize(guest, vm, &next, key).await?,
         Some(Change::Limits(drive)) => set_limits(vm, &drive).await?,
         Some(Change::Medium { old, new }) => change_medium(&guests.volumes, vm, &old, &new).await?,
         Some(Change::Connection { old, new }) => reconnect(vm, (&old, &config), (&new, &next)).await?,
@@ -211,22 +215,28 @@ async fn apply_one(guest: &mut Admitted<'_>, vm: &Vm, key: &str) -> Result<(), F
             plug(guests, vm, &next, key).await?;
         }
     }
-    commit(guest, |config| *config = applied(config, key)).await?;
+    if next != config {
+        commit(guest, |config| *config = applied(config, key)).await?;
+    }
     vm.update_unfinished(|all| all.insert(key.to_owned(), None)).map_err(text)?;
     Ok(activate(guests, vm, &next, key).await?)
 }
 
-/// A configuration with the pending change of one key in effect.
-fn applied(config: &VmConfig, key: &str) -> VmConfig {
-    let mut next = config.clone();
-    match config.pending().get(key) {
-        Some(value) => next.set(key, value),
-        None if config.pending_keys().iter().any(|one| one == key) => drop(next.remove(key)),
-        None => {}
+/// Changes the CPUs or the memory. If the VM takes only a part of that, the part becomes current and the rest stays pending.
+async fn resize(guest: &mut Admitted<'_>, vm: &Vm, next: &VmConfig, key: &str) -> Result<(), Failure> {
+    let Err(failure) = compute::set(vm, next, key).await else { return Ok(()) };
+    let amount = compute::amount(vm, key).await.map_err(Failure::Interrupted)?;
+    // A VM that was started without the feature still has the current value.
+    if amount.is_none() && guest.config.pending_keys().iter().all(|one| one != key) {
+        return Ok(());
     }
-    references::keep_as_unused(&mut next, &references::active(config));
-    references::drop_stale_unused(&mut next);
-    next
+    if let Some(partial) = amount.and_then(|amount| live::partly_applied(&guest.config, key, amount)) {
+        commit(guest, |config| *config = partial).await?;
+    }
+    Err(match failure {
+        compute::Failure::Rejected(reason) => Failure::Rejected(reason),
+        compute::Failure::NotReleased(reason) => Failure::NotReleased(reason),
+    })
 }
 
 async fn commit(guest: &mut Admitted<'_>, change: impl FnOnce(&mut VmConfig)) -> Result<(), Failure> {

@@ -4,6 +4,7 @@ pub(crate) mod boot_disk;
 pub(crate) mod change;
 pub(crate) mod container;
 pub(crate) mod live_change;
+mod live_limits;
 pub(crate) mod password;
 pub(crate) mod resolver;
 pub(crate) mod view;

@@ -50,10 +50,11 @@ pub(super) async fn inspect_running(
         )
     }));
     // A drive mirror copies only the current state, not internal snapshots.
+    let mirrored = || volumes.iter().filter(|v| !v.shared && !v.stays_as_replica);
     if config.snapshots().next().is_some()
-        && volumes.iter().any(|v| !v.shared && !v.read_only && !cloud_init::is_volume(&v.volume_id))
+        && mirrored().any(|v| !v.read_only && !cloud_init::is_volume(&v.volume_id))
         // On a storage without files, they have an obstacle of their own.
-        && volumes.iter().any(|v| !v.shared && v.volume_id.parse().is_ok_and(|id: VolumeId| id.is_file()))
+        && mirrored().any(|v| v.volume_id.parse().is_ok_and(|id: VolumeId| id.is_file()))
     {
         let lost = "it has snapshots on local disks, which a live migration would lose; migrate it offline to keep them";
         obstacles.push(lost.to_owned());

@@ -60,7 +60,7 @@ pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> 
         Box::pin(permit_launch(&guests.replication, options.vmid, options.config, options.purpose)).await?;
     loop {
         match Box::pin(launch_qemu(guests, &options, permit.graph())).await {
-            Ok(vm) => return Ok(permit.launched(&vm).await.map(|()| vm)?),
+            Ok(vm) => return Ok(permit.launched(&vm, options.config).await.map(|()| vm)?),
             Err(_) if permit.failed().await? => {}
             Err(error) => return Err(error),
         }

@@ -90,10 +90,12 @@ async fn take(
     };
     snapshot.set("description", &request.description);
     snapshot.set("snaptime", &now().to_string());
-    match kind {
-        GuestKind::Vm => vm::take(guest, operation, (name, &mut snapshot), request.with_memory).await?,
-        GuestKind::Container => container::take(guest, operation, (name, &mut snapshot)).await?,
-    }
+    let _change = match kind {
+        GuestKind::Vm => Some(vm::take(guest, operation, (name, &mut snapshot), request.with_memory).await?),
+        GuestKind::Container => {
+            container::take(guest, operation, (name, &mut snapshot)).await.map(|()| None)?
+        }
+    };
     guest.config.set_snapshot(name, &snapshot);
     guest.config.set("parent", name);
     guest.commit(operation, &[]).await

@@ -30,6 +30,7 @@ pub(crate) fn check_formats(guests: &Guests) -> Result<(), Newer> {
             vm::RUN_STATE_FILE,
             hardware::FILE,
             guestd_qemu::replication::FILE,
+            guestd_qemu::replication::state_disks::FILE,
             guestd_container::RUN_STATE_FILE,
         ] {
             guestd_registry::task::reject_newer(&entry.path().join(name))?;

@@ -139,6 +139,7 @@ async fn handle_event(guests: &Arc<Guests>, vm: &Arc<Vm>, event: &guest_core::qm
         vm.expect_exit();
     }
     if event.name == "DEVICE_DELETED" {
+        guestd_qemu::compute::note_deletion(vm, &event.data);
         tokio::spawn(live_change::finish(guests.clone(), vm.clone()));
     }
     if event.name == "BLOCK_IO_ERROR" {

@@ -21,7 +21,7 @@ command -v qemu-nbd && exec qemu-nbd "$@"
 echo "cannot run qemu-nbd; is the package qemu-utils installed?" >&2
 "#;
 /// Name of the one export.
-const EXPORT: &str = "disk";
+pub const EXPORT: &str = "disk";
 /// How long `qemu-nbd` may take to listen.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long it may take to close its image.
@@ -29,7 +29,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between connection attempts, and between looks for its exit.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A `qemu-nbd` process that serves one connection. It is ended on drop, and dies with the thread that started it:
+/// A `qemu-nbd` process that serves one connection at a time. It is ended on drop, and dies with the thread that started it:
 /// an orphan would wait for its client for ever, and keep the image locked.
 #[derive(Debug)]
 pub struct QemuNbd {
@@ -47,15 +47,29 @@ impl QemuNbd {
         socket: PathBuf,
         writable: bool,
     ) -> Result<(Self, Nbd<std::os::unix::net::UnixStream>), NbdError> {
+        Self::start(path, format, socket, if writable { &[] } else { &["--read-only"] })
+    }
+
+    /// Exports an image under the name [`EXPORT`], for another process that connects later.
+    pub fn serve(path: &Path, format: Format, socket: PathBuf, writable: bool) -> Result<Self, NbdError> {
+        let options: &[&str] = if writable { &["--persistent"] } else { &["--persistent", "--read-only"] };
+        let (image, disk) = Self::start(path, format, socket, options)?;
+        disk.disconnect();
+        Ok(image)
+    }
+
+    fn start(
+        path: &Path,
+        format: Format,
+        socket: PathBuf,
+        options: &[&str],
+    ) -> Result<(Self, Nbd<std::os::unix::net::UnixStream>), NbdError> {
         let _ = fs::remove_file(&socket);
         let mut command = Command::new("setpriv");
         // It can miss a SIGTERM while it starts.
         command.args(["--pdeathsig", "KILL", "sh", "-c", LAUNCH_SCRIPT]).arg(std::process::id().to_string());
         command.args(["-f", format.name(), "-x", EXPORT, "--discard=unmap", "-k"]).arg(&socket);
-        if !writable {
-            command.arg("--read-only");
-        }
-        command.arg(path).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        command.args(options).arg(path).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut mark = Mark::attach(&mut command);
         let child = command.spawn().map_err(|error| {
             let message = format!("cannot run setpriv: {error}; is the package util-linux installed?");

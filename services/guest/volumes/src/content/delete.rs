@@ -13,6 +13,9 @@ use crate::{Contents, Error, volume::removal::on_share};
 impl Contents {
     /// Deletes a file. With `force`, a guest's reference to it does not prevent that.
     pub async fn delete_file(&self, id: FileId, force: bool) -> Result<(), Error> {
+        if let Some(vault) = self.storages.vault(id.storage()).await? {
+            return vault.delete(&[&vault.find(&id).await?]).await;
+        }
         let storage = self.storages.storage(id.storage()).await?;
         if !force && matches!(id.kind(), FileType::Iso | FileType::Snippet) {
             self.check_file_is_unused(&id, &storage.entry).await?;

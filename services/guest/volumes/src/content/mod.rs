@@ -5,6 +5,7 @@
 //! | `mod.rs` | listing |
 //! | `delete.rs` | deleting a file |
 //! | `update.rs` | the notes and protection of a backup |
+//! | `vault.rs` | the backups on a `restic` storage |
 //! | `incoming.rs` | a new file: validation, writing, publishing |
 //! | `scratch.rs` | temporary files |
 //! | `upload.rs`, `download.rs` | the two sources of a new file |
@@ -21,6 +22,7 @@ pub(crate) mod scratch;
 mod servers;
 mod update;
 pub mod upload;
+pub mod vault;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -95,6 +97,10 @@ impl Contents {
         }
         let kinds: Vec<FileType> = FileType::ALL.into_iter().filter(|kind| is_wanted(kind.name())).collect();
         for kind in kinds {
+            if let Some(vault) = self.storages.vault(name).await? {
+                found.extend(vault.list(None).await?.iter().map(|stored| vault.describe(stored)));
+                continue;
+            }
             let (directory, name) = (storage.directory()?.to_owned(), name.to_owned());
             found.extend(
                 storage.call(move |_| content::list(&directory, &name, kind)).await?.into_iter().map(of_file),
@@ -111,6 +117,9 @@ impl Contents {
     pub async fn content(&self, volume_id: &str) -> Result<Content, Error> {
         if FileId::is_meant(volume_id) {
             let id: FileId = volume_id.parse()?;
+            if let Some(vault) = self.storages.vault(id.storage()).await? {
+                return Ok(vault.describe(&vault.find(&id).await?));
+            }
             return describe_file(&self.storages.storage(id.storage()).await?, id).await;
         }
         let volume: VolumeId = volume_id.parse()?;

@@ -1,4 +1,4 @@
-//! Changing the notes and the protection of a backup, which are files beside its archive.
+//! Changing the notes and the protection of a backup, which are files beside an archive, and labels in a repository.
 
 use std::{io::ErrorKind, path::Path};
 
@@ -19,14 +19,20 @@ impl Contents {
         let invalid = |field, reason: &str| Error::InvalidField { field, reason: reason.to_owned() };
         let id = volume_id.parse::<FileId>().ok().filter(|id| id.kind() == FileType::Backup);
         let id = id.ok_or_else(|| invalid("volume_id", "only a backup has notes and protection"))?;
+        let changed = |present: &str| match notes.filter(|notes| notes != present) {
+            Some(notes) if notes.len() > NOTES_MAX => Err(invalid("notes", "too long: the limit is 2 KiB")),
+            notes => Ok(notes),
+        };
+        if let Some(vault) = self.storages.vault(id.storage()).await? {
+            let stored = vault.find(&id).await?;
+            let notes = changed(&vault.describe(&stored).notes)?;
+            return vault.update(stored, notes, protected).await;
+        }
         let storage = self.storages.storage(id.storage()).await?;
         let directory = storage.directory()?.to_owned();
         let archive = storage.call(move |_| content::describe(&directory, &id)).await?;
         storage.check_file(&archive.path).await?;
-        let notes = notes.filter(|notes| *notes != archive.notes);
-        if notes.as_ref().is_some_and(|notes| notes.len() > NOTES_MAX) {
-            return Err(invalid("notes", "too long: the limit is 2 KiB"));
-        }
+        let notes = changed(&archive.notes)?;
         let update = move || {
             if let Some(protected) = protected {
                 replace(&archive.path.with_added_extension("protected"), protected.then_some(""))?;

@@ -78,7 +78,11 @@ impl Storages {
     }
 
     async fn check_usable(&self, name: &str) -> Result<(), Error> {
-        self.storage(name).await?.call(|plugin| plugin.status().map(drop)).await
+        self.storage(name).await?.call(|plugin| plugin.status().map(drop)).await?;
+        match self.vault(name).await? {
+            Some(vault) => vault.connect().await,
+            None => Ok(()),
+        }
     }
 
     /// Changes and deletes settings. Returns the warnings.

@@ -14,7 +14,10 @@ use std::{
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use quorate_daemon::telemetry::chain;
-use quorate_formats::{guest::VolumeId, storage::Storage as Entry};
+use quorate_formats::{
+    guest::VolumeId,
+    storage::{Storage as Entry, StorageKind},
+};
 use quorate_storage::{Error as PluginError, Host, Location, Plugin, Space};
 
 use super::{
@@ -102,7 +105,8 @@ impl OnlineStorage {
 
     /// Its directory, which need not exist before the first use.
     pub fn directory(&self) -> Result<&Path, Error> {
-        let reason = || format!("a storage of the type '{}' holds no files, only disks", self.entry.kind);
+        let held = if self.entry.kind() == StorageKind::Restic { "backups" } else { "disks" };
+        let reason = || format!("a storage of the type '{}' holds no files, only {held}", self.entry.kind);
         self.directory.as_deref().ok_or_else(|| unusable(&self.entry, reason()))
     }
 
@@ -184,7 +188,7 @@ impl Gates {
         }
         let activated = definition.clone();
         let plugin = gate.run(move || activated.activate(), drop).await??;
-        if !definition.entry.capabilities().has_files {
+        if !definition.entry.capabilities().has_files && definition.entry.kind() != StorageKind::Restic {
             activations()
                 .insert(name, Activation { definition, time: Instant::now(), plugin: plugin.clone() });
         }

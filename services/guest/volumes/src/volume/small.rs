@@ -1,4 +1,4 @@
-//! Reads and writes a few MiB of a raw volume, whoever else has it open: VM state, cloud-init data, headers.
+//! Reads and writes a few MiB of a volume, whoever else has a raw one open: VM state, cloud-init data, headers.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -7,7 +7,10 @@ use std::{
 };
 
 use quorate_daemon::telemetry::chain;
-use quorate_formats::guest::{VolumeId, volume::Access};
+use quorate_formats::guest::{
+    VolumeId,
+    volume::{Access, Format},
+};
 use quorate_storage::write_cache;
 
 use crate::{
@@ -38,7 +41,7 @@ impl Volumes {
         let (socket, failed) = (self.nbd_socket()?, nbd_failed(volume));
         let read = move || {
             let mut head = Vec::new();
-            if let Access::Rbd(_) = image.access {
+            if matches!(image.access, Access::Rbd(_)) || image.format != Format::Raw {
                 let (_server, mut disk) =
                     QemuNbd::open(&image.path, image.format, socket, false).map_err(&failed)?;
                 head.resize(bytes.min(disk.bytes()) as usize, 0);
@@ -58,7 +61,7 @@ impl Volumes {
         let (storage, image) = self.open_volume(volume).await?;
         let (socket, failed) = (self.nbd_socket()?, nbd_failed(volume));
         let write = move || {
-            if let Access::Rbd(_) = image.access {
+            if matches!(image.access, Access::Rbd(_)) || image.format != Format::Raw {
                 let (_server, mut disk) =
                     QemuNbd::open(&image.path, image.format, socket, true).map_err(&failed)?;
                 disk.write(0, &data).and_then(|()| disk.flush()).map_err(&failed)?;

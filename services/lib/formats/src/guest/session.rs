@@ -227,7 +227,9 @@ pub fn check_container_rollback(vmid: Vmid, now: &VmConfig, snapshot: &VmConfig)
 /// Whether a key is a record of the daemons that a clone or a rollback does not put into effect as a setting.
 fn is_bookkeeping(key: &str) -> bool {
     let keys = ["meta", "parent", "runningcpu", "runningmachine", "snapstate", "snaptime", "vmstate"];
-    keys.contains(&key) || matches!(key, "running-nets-host-mtu" | TPM_COPY) || is_unused(key)
+    keys.contains(&key)
+        || matches!(key, "running-nets-host-mtu" | "running-hotplug" | TPM_COPY)
+        || is_unused(key)
 }
 
 /// Checks a whole file that a session writes in place of `before` (empty if there is none).

@@ -120,10 +120,10 @@ pub fn is_name(text: &str) -> bool {
     text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.bytes().all(plain)
 }
 
-/// Whether this is a value of `hotplug` without `cpu` and `memory`.
+/// Whether this is a value of `hotplug`.
 #[must_use]
 pub fn is_hotplug(text: &str) -> bool {
-    let is_known = |feature| matches!(feature, "network" | "disk" | "usb" | "cloudinit");
+    let is_known = |feature| matches!(feature, "network" | "disk" | "usb" | "cloudinit" | "cpu" | "memory");
     matches!(text, "0" | "1") || crate::syntax::text::list(text).all(is_known)
 }
 

@@ -78,8 +78,6 @@ pub struct Job {
     pub schedule_text: String,
     /// The bandwidth limit. In a synchronous job it limits only resyncs.
     pub bytes_per_second: Option<u64>,
-    /// The admin accepts that a failover can lose the latest UEFI variables and TPM state.
-    pub allows_async_state: bool,
     /// The description, with escapes resolved.
     pub comment: String,
     /// It copies nothing, and HA does not use its replica.
@@ -257,7 +255,6 @@ impl Job {
             schedule_text,
             bytes_per_second: section.get("rate").and_then(parse_rate),
             comment: text::percent_decode(section.get("comment").unwrap_or_default()),
-            allows_async_state: section.flag("async-efi-tpm", false),
             is_disabled: section.flag("disable", false),
             removal: section
                 .get("remove_job")

@@ -5,7 +5,7 @@ use super::{
     policy::{
         ALLOCATE,
         Access::{Daemon, Host, Root, User, UserText},
-        Applies::{AtCreation, AtOnce},
+        Applies::{AtCreation, AtOnce, Live},
         CPUS, DISKS, NETWORK, OPTIONS, RAM,
     },
     schema::{
@@ -76,21 +76,28 @@ pub static CONTAINER: Schema = Schema {
             .default("0")
             .initial("1"),
         options("features", None, &FEATURES).set_by(User, ALLOCATE),
-        implemented("memory", Integer, "the memory limit").set_by(User, RAM).default("512").bounds(
-            16,
-            4 << 20,
-            "MiB",
-        ),
-        implemented("swap", Integer, "the swap limit").set_by(User, RAM).default("512").bounds(
+        implemented("memory", Integer, "the memory limit")
+            .set_by(User, RAM)
+            .applies(Live)
+            .default("512")
+            .bounds(16, 4 << 20, "MiB"),
+        implemented("swap", Integer, "the swap limit").set_by(User, RAM).applies(Live).default("512").bounds(
             0,
             4 << 20,
             "MiB",
         ),
-        implemented("cores", Decimal, "the number of CPUs, chosen at start")
+        implemented("cores", Decimal, "the number of CPUs, chosen among the least used ones")
             .set_by(User, CPUS)
+            .applies(Live)
             .bounds(1, 8192, "CPUs"),
-        implemented("cpulimit", Decimal, "CPU time, in CPUs").set_by(User, CPUS).parser(parse::cpu_limit),
-        implemented("cpuunits", Integer, "CPU weight").set_by(User, CPUS).bounds(1, 10_000, "shares"),
+        implemented("cpulimit", Decimal, "CPU time, in CPUs")
+            .set_by(User, CPUS)
+            .applies(Live)
+            .parser(parse::cpu_limit),
+        implemented("cpuunits", Integer, "CPU weight")
+            .set_by(User, CPUS)
+            .applies(Live)
+            .bounds(1, 10_000, "shares"),
         options("rootfs", Some("volume"), &ROOTFS)
             .set_by(User, DISKS)
             .applies(AtCreation)

@@ -59,7 +59,7 @@ pub enum Applies {
     /// It is never pending, since the guest's process does not receive it.
     #[display("at once")]
     AtOnce,
-    /// It is applied to the running VM where possible, and is pending otherwise.
+    /// It is applied to the running guest where possible, and is pending otherwise.
     #[display("live")]
     Live,
     /// The key cannot be changed after the guest is created.

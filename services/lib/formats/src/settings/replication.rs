@@ -40,7 +40,7 @@ pub static REPLICATION: SectionSchema = SectionSchema {
             implemented(
                 "async-efi-tpm",
                 Boolean,
-                "a synchronous job may copy UEFI variables and TPM state after each change; not a key of Proxmox VE",
+                "obsolete; only a node of release 0.2.1 needs it, to run a VM with replicated UEFI variables or TPM state",
             ),
             implemented("disable", Boolean, "the job copies nothing, and HA does not use its replica"),
             implemented("comment", Any, "stored and shown"),

@@ -23,7 +23,7 @@ pub(super) fn routes() -> Vec<Route> {
             Param::string("schedule").describe("A calendar event. Default: */15."),
             Param::number("rate").describe("In MB/s."),
             Param::boolean("async-efi-tpm").describe(
-                "Accept that a failover can lose the latest UEFI variables and TPM state. Not a parameter of Proxmox VE.",
+                "Obsolete. Only a node of release 0.2.1 needs it, to run a VM with replicated UEFI variables or TPM state.",
             ),
             Param::string("comment"),
             Param::boolean("disable"),

@@ -7,11 +7,13 @@
 //! | `confinement.rs` | the check that an image refers to no file outside its storage |
 //! | `files.rs` | naming, creating, renaming and deleting image files |
 //! | `snapshots.rs` | finding and reading a snapshot inside a qcow2 file |
+//! | `memory.rs` | carrying the memory in such a snapshot to another file |
 
 pub(crate) mod confinement;
 mod files;
 mod known_mount;
 pub(crate) mod location;
+pub mod memory;
 mod mount;
 pub(crate) mod share;
 pub(crate) mod snapshots;

@@ -34,7 +34,20 @@ pub(crate) struct Snapshot {
     /// `qemu-img convert -l NAME` reads it correctly.
     pub(crate) is_plain: bool,
     /// The length and the offset of its L1 table, as a header stores them.
-    l1_table: Vec<u8>,
+    pub(super) l1_table: Vec<u8>,
+    /// The size of the VM's memory in it.
+    pub(super) memory_bytes: u64,
+    /// The place in the file of the 64-bit sizes of the memory and the disk, which an entry of an old release lacks.
+    pub(super) sizes_offset: Option<u64>,
+}
+
+/// A file name by which a program of QEMU reads a snapshot of a checked image at its own size, and that program's input. It takes
+/// no lock, and needs the format `qcow2`.
+///
+/// # Errors
+/// If the image has no such snapshot, or cannot be read.
+pub fn snapshot_as_image(path: &Path, name: &str) -> Result<(String, File), Error> {
+    Snapshot::find(path, name)?.as_image(path)
 }
 
 impl Snapshot {
@@ -45,13 +58,21 @@ impl Snapshot {
         found.map_err(Error::file(path))?.ok_or_else(missing)
     }
 
-    /// Adds the snapshot as the source of a `qemu-img convert`. The image is not changed: QEMU reads its file through a
-    /// temporary overlay, in which the header has the snapshot's size and L1 table.
+    /// Adds the snapshot as the source of a `qemu-img convert`.
     pub(crate) fn add_to(&self, path: &Path, command: &mut Command) -> Result<(), Error> {
+        let (name, input) = self.as_image(path)?;
+        command.args(["-U", "-f", "qcow2"]).arg(name).stdin(input);
+        Ok(())
+    }
+
+    /// The image is not changed: QEMU reads its file through a temporary overlay, in which the header has the snapshot's size and
+    /// L1 table.
+    fn as_image(&self, path: &Path) -> Result<(String, File), Error> {
         let overlay = memfd_create(c"overlay", MFdFlags::MFD_CLOEXEC).map_err(io::Error::from);
         let overlay = File::from(overlay.map_err(Error::file(path))?);
         File::open(path).and_then(|image| self.write_overlay(&image, &overlay)).map_err(Error::file(path))?;
-        let file = |path: &Path| json!({ "driver": "file", "filename": path.to_string_lossy() });
+        let file =
+            |path: &Path| json!({ "driver": "file", "filename": path.to_string_lossy(), "locking": "off" });
         let mut options = json!({
             "file": { "driver": "qcow2", "file": file(Path::new("/proc/self/fd/0")), "backing": file(path) },
         });
@@ -60,8 +81,7 @@ impl Snapshot {
         if let Some(name) = header.backing_file {
             options["backing"] = json!({ "file": file(&confinement::backing_path(path, &name)) });
         }
-        command.args(["-U", "-f", "qcow2"]).arg(format!("json:{options}")).stdin(overlay);
-        Ok(())
+        Ok((format!("json:{options}"), overlay))
     }
 
     /// Writes a version 2 image, for reading only. Its clusters are: the header, an empty refcount table, an L2 table, the
@@ -114,6 +134,8 @@ fn newest(mut image: impl Read + Seek, name: &str) -> io::Result<Option<Snapshot
                 virtual_bytes,
                 is_plain: found.is_none() && virtual_bytes == present_bytes,
                 l1_table: [&entry[8..12], &entry[..8]].concat(),
+                memory_bytes: number(extra.get(..8).unwrap_or(&entry[32..36])),
+                sizes_offset: (extra_bytes >= 16).then_some(offset + 40),
             });
         }
         offset = image.stream_position()?.next_multiple_of(8);
@@ -126,7 +148,7 @@ fn read(image: &mut impl Read, length: u64) -> io::Result<Vec<u8>> {
     image.read_exact(&mut bytes).map(|()| bytes)
 }
 
-fn number(big_endian: &[u8]) -> u64 {
+pub(super) fn number(big_endian: &[u8]) -> u64 {
     big_endian.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 

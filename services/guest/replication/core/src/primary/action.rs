@@ -48,6 +48,9 @@ pub enum Action {
     Copy(ExportId),
     /// Flush the local volumes through QEMU's own descriptors, which see an earlier failure of the write-back.
     FlushLocal,
+    /// Make the volumes of the stopped VM durable, and record their state, so that a later write clears
+    /// [`is_unchanged`](super::View::is_unchanged).
+    Settle,
     /// Flush the replica's volumes through this export.
     FlushReplica(ExportId),
     /// Replace all bitmaps by an empty one of this generation, in one `transaction`.

@@ -11,6 +11,7 @@
 //! - A start, an offline write and an empty bitmap each need a commit of their own, even if the record already fits.
 
 mod action;
+mod catch_up;
 mod resync;
 mod running;
 mod start;
@@ -25,6 +26,7 @@ pub use action::{Action, Launch, Outcome};
 pub use view::{Bitmaps, Fault, Graph, Intent, Run, View, Vm};
 
 use self::{
+    catch_up::CatchUp,
     resync::{Session, Stage},
     stop::Flushes,
 };
@@ -60,6 +62,8 @@ enum Grant {
     ResetBitmaps,
     /// An operation may change the volumes.
     Write,
+    /// The replica of the stopped VM may be overwritten.
+    CatchUp,
     /// The stop may be recorded as clean. `saved` is the generation of the bitmap that it has saved.
     CleanStop { is_identical: bool, saved: Option<u64> },
 }
@@ -79,6 +83,7 @@ pub struct Primary {
     /// An action on the replica has failed, and the record does not show that yet.
     is_replica_lost: bool,
     flushes: Flushes,
+    catch_up: CatchUp,
     /// The last delay of a resync.
     backoff: Duration,
     resync_at: Duration,
@@ -104,7 +109,7 @@ impl Primary {
             return self.receive(view, record);
         }
         if record.primary != view.node {
-            (self.session, self.is_replica_lost) = (None, false);
+            (self.session, self.is_replica_lost, self.catch_up) = (None, false, CatchUp::default());
             return start::not_primary(view, record);
         }
         match view.vm {
@@ -117,6 +122,9 @@ impl Primary {
     pub fn report(&mut self, now: Duration, action: &Action, outcome: Outcome) {
         if outcome == Outcome::Running {
             return;
+        }
+        if self.catch_up.is_acting {
+            return self.catch_up.report(now, self.timings, action, outcome);
         }
         let is_done = outcome != Outcome::Failed;
         self.flushes.report(action, is_done);
@@ -143,6 +151,9 @@ impl Primary {
     /// Ends the delay of the next resync, on an operator's request.
     pub fn retry_now(&mut self) {
         (self.resync_at, self.backoff) = (Duration::ZERO, Duration::ZERO);
+        if !self.is_catching_up() {
+            self.catch_up = CatchUp::default();
+        }
     }
 
     /// Drops what the view has outdated, and activates the permission of a commit that has taken effect.
@@ -156,11 +167,13 @@ impl Primary {
             Grant::Launch { keeps_generation: true, .. } if !view.is_unchanged => true,
             Grant::Launch { .. } | Grant::CleanStop { .. } => view.vm.is_some(),
             Grant::ResetBitmaps => view.vm.is_none(),
+            Grant::CatchUp => view.vm.is_some() || view.intent != Intent::Stop,
             Grant::Write => view.intent != Intent::Write,
         };
         self.grant.take_if(|grant| has_expired(*grant));
         self.proposal.take_if(|(_, grant)| has_expired(*grant));
         self.flushes.observe(view);
+        self.catch_up.observe(view);
     }
 
     /// Commits a record that carries a permission. A retry sends the same record, so that either attempt can take effect.

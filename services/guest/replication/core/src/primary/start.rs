@@ -20,7 +20,7 @@ fn invalid_copy(view: &View<'_>, mismatch: Mismatch) -> Action {
 }
 
 /// Stamps volumes that are new or were changed offline, and then has the record require that stamp.
-fn adopt_volumes(view: &View<'_>, record: &Record) -> Action {
+pub(super) fn adopt_volumes(view: &View<'_>, record: &Record) -> Action {
     if view.copy.check_exact(record.generation).is_ok() {
         return Action::Commit(Record { min_stamp: Some(record.generation), ..record.successor() });
     }
@@ -59,9 +59,10 @@ impl Primary {
             _ if view.is_exporting => None,
             Intent::Write => Some(check_copy(view, record).unwrap_or_else(|| self.write(view, record))),
             Intent::Switchover { .. } => Some(Action::Reject(Error::CopyFailed)),
+            Intent::Stop => self.catch_up(view, record),
             _ if record.min_stamp.is_none() => Some(adopt_volumes(view, record)),
             Intent::Run => Some(check_copy(view, record).unwrap_or_else(|| self.start(view, record))),
-            Intent::Stop | Intent::Receive => None,
+            Intent::Receive => None,
         }
     }
 

@@ -19,6 +19,7 @@ struct Node {
     record: Option<Record>,
     copy: LocalCopy,
     is_unchanged: bool,
+    is_idle: bool,
     now: Duration,
 }
 
@@ -35,6 +36,7 @@ impl Node {
             record: Some(record),
             copy,
             is_unchanged: true,
+            is_idle: false,
             now: Duration::ZERO,
         }
     }
@@ -51,6 +53,7 @@ impl Node {
             open_volumes: vm.and(Some(&VolumeIdentity::new())),
             copy: &self.copy,
             is_unchanged: self.is_unchanged,
+            is_idle: self.is_idle,
             saved_bitmap: None,
             is_exporting: false,
             is_suspended: false,
@@ -146,6 +149,9 @@ fn each_offline_write_has_its_own_commit() {
         };
         node.record = Some(record);
         assert_eq!(node.step(Intent::Write, None, Outcome::Done), Some(Action::AllowWrite));
+        node.is_idle = false;
+        assert_eq!(node.step(Intent::Stop, None, Outcome::Done), None, "the operation may still write");
+        node.is_idle = true;
         assert!(matches!(node.step(Intent::Stop, None, Outcome::Failed), Some(Action::WriteStamp(_))));
     }
 }

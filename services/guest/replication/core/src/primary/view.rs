@@ -24,8 +24,11 @@ pub struct View<'a> {
     pub open_volumes: Option<&'a VolumeIdentity>,
     /// This node's copy.
     pub copy: &'a LocalCopy,
-    /// There is proof that nobody has written to that copy since its last VM or export ended. Only a start reads this.
+    /// There is proof that nobody has written to that copy since its last VM or export ended, or since
+    /// [`Settle`](super::Action::Settle). It is read only while there is no QEMU.
     pub is_unchanged: bool,
+    /// The VM is stopped, and no operation uses its volumes. One that writes has the intent [`Intent::Write`] first.
+    pub is_idle: bool,
     /// The generation of the saved bitmap, if there is one.
     pub saved_bitmap: Option<u64>,
     /// This node still has an export process for the guest.

@@ -35,6 +35,8 @@ pub(crate) enum Violation {
     /// The copy that the guest runs on lacks a write.
     LostWrite,
     RunsTwice,
+    /// The copy on a former target was deleted before the new one was complete.
+    FormerCopyDeleted,
     /// The VM was blocked for 5 s although its own node was healthy and had quorum.
     LongPause,
     /// The faults have ended, but the guest does not run protected.
@@ -154,7 +156,7 @@ impl World {
     }
 
     /// Whether a copy has each flushed write durably, and each other acknowledged one unless its own cache has lost it.
-    fn has_all_writes(&self, node: usize) -> bool {
+    pub(crate) fn has_all_writes(&self, node: usize) -> bool {
         let (volume, checker) = (&self.nodes[node].volume, &self.checker);
         (0..BLOCKS).all(|block| {
             let acknowledged = checker.acknowledged[block];

@@ -73,6 +73,7 @@ impl World {
         match self.migration.filter(|migration| !migration.is_resolved[node]) {
             Some(migration) if migration.source != node => Intent::Receive,
             Some(migration) if migration.is_switching => Intent::Switchover { migration: migration.id },
+            _ if self.operation.is_some() => Intent::Stop,
             _ if self.store.replicas[node].owner() == node => self.goal,
             _ => Intent::Stop,
         }
@@ -81,7 +82,9 @@ impl World {
     pub(crate) fn begin_migration(&mut self) {
         let source = self.store.latest.owner();
         let is_running = self.nodes[source].qemu.as_ref().is_some_and(|qemu| qemu.run == Run::Running);
-        let is_free = self.migration.is_none() && self.nodes[1 - source].qemu.is_none();
+        let is_free = self.migration.is_none()
+            && self.nodes[1 - source].qemu.is_none()
+            && self.nodes[source].daemon.as_ref().is_none_or(|daemon| daemon.change.is_none());
         if is_running && is_free && self.goal == Intent::Run && self.store.is_writable == [true; 2] {
             let (id, deadline) = (self.store.latest.version, self.tick + MIGRATION_TIMEOUT);
             self.store.edit(source, |files| files.migration = Some(id));

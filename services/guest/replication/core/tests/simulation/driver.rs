@@ -9,6 +9,7 @@ use replication_core::{
 };
 
 use crate::{
+    changes::DiskChange,
     disk::{ExportProcess, Link},
     executor::Job,
     faults::Kind,
@@ -27,7 +28,7 @@ const TIMINGS: Timings = Timings {
 /// Everything that a restart loses.
 #[derive(Debug, Clone)]
 pub(crate) struct Daemon {
-    primary: Primary,
+    pub(crate) primary: Primary,
     watchdog: Watchdog,
     /// The responses to its probes of the export.
     responses: u64,
@@ -35,6 +36,7 @@ pub(crate) struct Daemon {
     pub(crate) has_yanked: bool,
     pub(crate) pending: Option<Pending>,
     pub(crate) job: Option<Job>,
+    pub(crate) change: Option<DiskChange>,
     /// The tick of its next round.
     wakes_at: u32,
     /// The record of its last commit, whatever the outcome. Only mutations use it.
@@ -59,6 +61,7 @@ impl Daemon {
             has_yanked: false,
             pending: None,
             job: None,
+            change: None,
             wakes_at: 0,
             sent: None,
         }
@@ -69,7 +72,7 @@ impl World {
     /// Chooses an action, or executes the chosen one. Returns whether either happened.
     pub(crate) fn step_primary(&mut self, node: usize) -> bool {
         let (tick, now) = (self.tick, self.now());
-        let is_frozen = self.nodes[node].qemu.as_ref().is_some_and(|qemu| qemu.is_frozen);
+        let is_frozen = self.nodes[node].qemu.as_ref().is_some_and(|qemu| qemu.is_frozen || qemu.is_plain);
         let Some(daemon) = self.nodes[node].daemon.as_mut().filter(|daemon| daemon.wakes_at <= tick) else {
             return false;
         };
@@ -119,15 +122,19 @@ impl World {
             vm,
             open_volumes: vm.and(volumes.volumes.as_ref()),
             copy: &copy,
-            is_unchanged: true,
+            is_unchanged: !self.nodes[node].is_touched || self.is(Mutation::IgnoreWitness),
+            is_idle: self.migration.is_none()
+                && (self.operation.is_none() || self.is(Mutation::IgnoreOperation)),
             saved_bitmap: self.nodes[node].saved_bitmap.map(|(generation, _)| generation),
             is_exporting: self.nodes[node].export.is_some() && !self.is(Mutation::KeepExport),
-            is_suspended: self.has(Kind::Maintenance, 1 - node),
+            is_suspended: self.has(Kind::Maintenance, 1 - node)
+                || self.nodes[node].daemon.as_ref().is_some_and(|daemon| daemon.change.is_some()),
         };
         let (sequence, tick) = (record.as_ref().map_or(0, |record| record.sequence), self.tick);
         let daemon = self.daemon(node);
         daemon.pending = daemon.primary.next(&view).map(|action| Pending { action, intent, sequence });
         if daemon.pending.is_none() {
+            daemon.job = daemon.job.take().filter(|_| record.is_none());
             daemon.wakes_at = tick + 1;
         }
         daemon.pending.as_ref().is_some_and(|pending| !matches!(pending.action, Action::Reject(_)))

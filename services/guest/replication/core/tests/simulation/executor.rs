@@ -9,6 +9,7 @@ use replication_core::{
 };
 
 use crate::{
+    changes,
     disk::{BLOCKS, Bits, Link},
     driver::Pending,
     faults::Kind,
@@ -66,6 +67,7 @@ impl World {
             let record = Rc::new(record.clone());
             world.transact(node, Transaction { expected: pending.sequence, record, purpose })
         };
+        let is_catching_up = self.daemon(node).primary.is_catching_up();
         let is_done = match &pending.action {
             Action::Commit(_) if pending.intent == Intent::Write && self.is(Mutation::WriteBeforeCommit) => {
                 self.write_offline(node)
@@ -89,7 +91,15 @@ impl World {
                 self.kill_qemu(node);
                 true
             }
-            _ if self.nodes[node].qemu.is_none() => false,
+            Action::Settle => {
+                let is_done = self.is(Mutation::SkipSettle) || self.flush_volume(node);
+                self.nodes[node].is_touched &= !is_done;
+                is_done
+            }
+            Action::FlushReplica(export) if is_catching_up => {
+                self.link(node, *export) == Link::Up && self.execute_remote(1 - node, Io::Flush([0; _]))
+            }
+            _ if self.nodes[node].qemu.is_none() && !is_catching_up => false,
             Action::Compare(export) | Action::Copy(export) => {
                 return Some(self.poll_job(node, &pending.action, *export));
             }
@@ -198,6 +208,7 @@ impl World {
             self.store.edit(node, |files| files.lease = Some(node));
         }
         self.nodes[node].qemu = Some(Qemu::new(None, is_incoming));
+        self.nodes[node].is_touched = false;
         self.switch(node, launch.export);
         let saved = self.nodes[node].saved_bitmap.map(|(_, bits)| bits);
         // The bitmap is added by a second command, which can fail.
@@ -210,20 +221,15 @@ impl World {
 
     fn write_offline(&mut self, node: usize) -> bool {
         if self.intent(node) == Intent::Write {
-            let (block, number) = (self.rng.below(BLOCKS), self.checker.next_number());
-            self.nodes[node].volume.contents[block] = number;
-            self.nodes[node].volume.flush();
-            (self.checker.acknowledged[block], self.checker.flushed[block]) = (number, number);
-            // As a restore does, the operation has created a new volume.
-            self.recreate_volume(node);
-            self.goal = Intent::Stop;
+            self.write_directly(node);
+            (self.goal, self.operation) = (Intent::Stop, Some((node, self.tick + changes::DURATION)));
         }
         true
     }
 
     fn poll_job(&mut self, node: usize, action: &Action, export: ExportId) -> Outcome {
         let is_copy = matches!(action, Action::Copy(_));
-        let bitmaps = self.qemu(node).bitmaps;
+        let bitmaps = self.nodes[node].qemu.as_ref().and_then(|qemu| qemu.bitmaps);
         let remaining = match bitmaps {
             _ if !is_copy => Bits::MAX,
             Some(_) if self.is(Mutation::SkipCopy) => 0,

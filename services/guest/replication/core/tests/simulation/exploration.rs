@@ -18,7 +18,7 @@ use crate::{
 const LOSE_REPLICA: Command = Inject(KillExport, Replica, 1);
 
 /// These begin with a running VM and a current replica.
-const SCENARIOS: [(&str, &[Command]); 10] = [
+const SCENARIOS: [(&str, &[Command]); 15] = [
     ("rotation", &[Wait(10)]),
     ("incremental resync", &[LOSE_REPLICA, Await(State::Stale)]),
     ("late commits in a resync", &[LOSE_REPLICA, Await(State::Syncing), Inject(DelayCommits, Primary, 6)]),
@@ -26,6 +26,17 @@ const SCENARIOS: [(&str, &[Command]); 10] = [
     ("clean restart", &[Stop, Start]),
     ("restarts while stale", &[Inject(Maintenance, Replica, 14), Stop, Start, Wait(6), Stop, Start]),
     ("offline write", &[Stop, Write, Start]),
+    ("catch-up after an offline write", &[Stop, Write, Await(State::Current), Start]),
+    (
+        "catch-up after a clean stop",
+        &[Inject(Maintenance, Replica, 8), Wait(4), Stop, Await(State::Current), Start],
+    ),
+    (
+        "catch-up that is interrupted",
+        &[Stop, Write, Await(State::Syncing), Write, Await(State::Syncing), Start],
+    ),
+    ("change of a disk", &[Inject(ChangeDisk, Primary, 1), Await(State::Stale)]),
+    ("another target", &[Inject(Retarget, Primary, 1)]),
     ("migration", &[Migrate]),
     ("full disk", &[Inject(DiskFull, Primary, 6)]),
     ("takeover", &[Inject(PowerLoss, Primary, LONG)]),
@@ -52,6 +63,10 @@ fn sweep(name: &str, mut run: Run) {
 
 fn sweep_all(rule: QuorumRule, seed: u64) {
     sweep("first copy", Run::new(World::new(rule, seed), &[]));
+    sweep("first copy of a stopped VM", Run::new(World::new(rule, seed), &[Await(State::Current)]));
+    let mut running = World::new(rule, seed);
+    running.launch_plain();
+    sweep("first copy of a running VM", Run::new(running, &[]));
     for (name, script) in SCENARIOS {
         sweep(name, Run::protected(rule, seed, script));
     }

@@ -51,10 +51,16 @@ pub(crate) enum Kind {
     ReplaceVolume,
     /// It reboots with the volume and the stamp of an earlier job.
     RevertVolume,
+    /// Another program writes to the volume of the stopped VM.
+    ForeignWrite,
+    /// The disk of the running VM is moved.
+    ChangeDisk,
+    /// The job gets another target.
+    Retarget,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 22] = [
+    pub(crate) const ALL: [Self; 25] = [
         Self::PowerLoss,
         Self::KillDaemon,
         Self::Isolate,
@@ -77,11 +83,23 @@ impl Kind {
         Self::DeleteBitmaps,
         Self::ReplaceVolume,
         Self::RevertVolume,
+        Self::ForeignWrite,
+        Self::ChangeDisk,
+        Self::Retarget,
     ];
 
     /// Whether the duration makes no difference.
     pub(crate) fn is_instant(self) -> bool {
-        matches!(self, Self::KillQemu | Self::KillExport | Self::CarelessResume | Self::DeleteBitmaps)
+        matches!(
+            self,
+            Self::KillQemu
+                | Self::KillExport
+                | Self::CarelessResume
+                | Self::DeleteBitmaps
+                | Self::ForeignWrite
+                | Self::ChangeDisk
+                | Self::Retarget
+        )
     }
 }
 
@@ -131,6 +149,9 @@ impl World {
             }
             Kind::DeleteBitmaps if run.is_some() => self.qemu(node).bitmaps = None,
             Kind::ReplaceVolume | Kind::RevertVolume => self.replace_volume(node, kind, ticks),
+            Kind::ForeignWrite => self.write_foreign(node),
+            Kind::ChangeDisk => self.begin_disk_change(node),
+            Kind::Retarget => self.retarget(node),
             _ => {}
         }
         self.refresh();

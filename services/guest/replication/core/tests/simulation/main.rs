@@ -9,6 +9,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a model that is misused must fail the test")]
 
+mod changes;
 mod checker;
 mod cluster;
 mod disk;

@@ -49,6 +49,18 @@ pub(crate) enum Mutation {
     NoYank,
     /// Every attach fails.
     NeverAttach,
+    /// A catch-up misses the writes of other programs.
+    IgnoreWitness,
+    /// A catch-up does not wait for an offline operation.
+    IgnoreOperation,
+    /// A catch-up does not flush the primary's volume.
+    SkipSettle,
+    /// A change of a disk ends the replication without suspending the replica first.
+    RetireAtOnce,
+    /// A VM whose replication begins gets an empty bitmap of the present generation.
+    BeginWithBitmap,
+    /// A former target deletes its copy as soon as it has lost its role.
+    DeleteEarly,
 }
 
 /// The primary dies, and stays away until HA has had its chance.
@@ -81,8 +93,13 @@ fn invariant_1_a_current_copy_has_every_write() {
 
 #[test]
 fn invariant_2_the_vm_continues_alone_only_after_a_commit() {
-    let script =
-        [Inject(DelayCommits, Primary, 2 * LONG), Inject(KillExport, Replica, 1), Wait(12), FAILOVER];
+    let script = [
+        Inject(DelayCommits, Primary, 2 * LONG),
+        Inject(KillExport, Replica, 1),
+        Inject(KillDaemon, Replica, 16),
+        Wait(12),
+        FAILOVER,
+    ];
     assert_caught(Mutation::TrustTimeout, &script, &[AloneWhileCurrent, LostWrite]);
 }
 
@@ -124,6 +141,29 @@ fn invariant_6_a_replaced_copy_is_not_trusted() {
 fn invariant_7_a_lone_node_does_not_act_on_an_outdated_record() {
     let script = [Inject(PowerLoss, Replica, LONG), Await(State::Stale), Wait(8), FAILOVER];
     assert_caught(Mutation::TrustVote, &script, &[OutdatedRecord, LostWrite]);
+}
+
+#[test]
+fn a_catch_up_ends_with_identical_and_durable_copies() {
+    let (absent, current) = (Inject(Maintenance, Replica, 12), Await(State::Current));
+    let foreign = [Stop, Write, Await(State::Syncing), Wait(1), Inject(ForeignWrite, Primary, 1), current];
+    assert_caught(Mutation::IgnoreWitness, &foreign, &[CurrentTooEarly]);
+    assert_caught(Mutation::IgnoreOperation, &[Stop, Write, current], &[CopiesDiffer]);
+    let crash =
+        [absent, Wait(8), Inject(KillDaemon, Primary, 4), Inject(KillQemu, Primary, 1), Stop, current];
+    assert_caught(Mutation::SkipSettle, &crash, &[CopiesDiffer]);
+}
+
+#[test]
+fn a_vm_runs_without_replication_only_while_its_replica_is_stale() {
+    let script = [Inject(ChangeDisk, Primary, 1), Wait(4)];
+    assert_caught(Mutation::RetireAtOnce, &script, &[AloneWhileCurrent]);
+    assert_caught(Mutation::BeginWithBitmap, &script, &[CurrentTooEarly]);
+}
+
+#[test]
+fn a_former_target_keeps_its_copy_until_the_new_one_is_current() {
+    assert_caught(Mutation::DeleteEarly, &[Inject(Retarget, Primary, 1)], &[FormerCopyDeleted]);
 }
 
 #[test]

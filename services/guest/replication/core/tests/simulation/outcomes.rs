@@ -102,6 +102,39 @@ fn a_crash_or_an_offline_write_needs_one() {
 }
 
 #[test]
+fn the_replica_of_a_stopped_vm_catches_up_and_its_start_compares_nothing() {
+    let absent = Inject(Maintenance, Replica, 12);
+    for (before, cause) in
+        [(&[Stop, Write][..], Cause::OfflineWrite), (&[absent, Wait(4), Stop], Cause::Planned)]
+    {
+        let script = [before, &[Await(State::Current)]].concat();
+        assert_outcome(&script, "a", &[cause], 1);
+        assert_outcome(
+            &[&script[..], &[Inject(PowerLoss, Primary, 2 * LONG)]].concat(),
+            "b",
+            &[cause, Cause::ReplicaLost],
+            1,
+        );
+    }
+}
+
+#[test]
+fn a_start_does_not_wait_for_a_catch_up() {
+    let script = [Stop, Write, Await(State::Syncing), Inject(HangExport, Replica, 4 * LONG), Start];
+    let mut run = Run::protected(QuorumRule::Majority, 0, &script);
+    while !run.world.has(HangExport, 1) && run.advance() {}
+    let began = run.world.tick;
+    while run.world.checker.progressed_at <= began && run.advance() {}
+    assert!(run.world.tick <= began + 4, "the guest has waited for {} ticks", run.world.tick - began);
+}
+
+#[test]
+fn a_change_of_a_disk_or_of_the_target_costs_one_comparison() {
+    assert_outcome(&[Inject(ChangeDisk, Primary, 1), Await(State::Stale)], "a", &[Cause::Planned], 1);
+    assert_outcome(&[Inject(Retarget, Primary, 1)], "a", &[Cause::CopyReplaced], 1);
+}
+
+#[test]
 fn a_migration_swaps_the_roles_and_copies_nothing() {
     for (script, primary) in [(&[Migrate][..], "b"), (&[Migrate, Wait(2), Migrate], "a")] {
         assert_outcome(script, primary, &[], 0);
@@ -153,7 +186,7 @@ fn a_replaced_copy_is_rebuilt_from_the_other() {
     for kind in [ReplaceVolume, RevertVolume] {
         assert_outcome(&[Inject(kind, Primary, SHORT)], "b", &[Cause::CopyReplaced], 1);
         assert_outcome(
-            &[Stop, Wait(2), Inject(kind, Replica, SHORT), Wait(4)],
+            &[Stop, Wait(2), Inject(kind, Replica, SHORT), Wait(4), Await(State::Current)],
             "a",
             &[Cause::CopyReplaced],
             1,

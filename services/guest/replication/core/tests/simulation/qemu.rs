@@ -35,6 +35,8 @@ pub(crate) struct Qemu {
     pub(crate) is_incoming: bool,
     /// The guest's memory is in this process.
     pub(crate) has_booted: bool,
+    /// It runs without replication, so the core does not see it.
+    pub(crate) is_plain: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -81,6 +83,7 @@ impl Qemu {
             is_frozen: false,
             is_incoming,
             has_booted: false,
+            is_plain: false,
         }
     }
 

@@ -72,9 +72,11 @@ impl Run {
         // A few kinds per run meet each other much more often than all of them would.
         let kinds = [(); 4].map(|()| Kind::ALL[rng.below(Kind::ALL.len())]);
         for _ in 0..16 {
-            match rng.below(16) {
+            match rng.below(18) {
                 0 => script.extend([Command::Stop, Command::Start]),
                 1 => script.extend([Command::Stop, Command::Write, Command::Start]),
+                9 => script.extend([Command::Stop, Command::Wait(rng.below(LONG as usize) as u32)]),
+                10 => script.push(Command::Start),
                 2 | 3 => script.push(Command::Migrate),
                 4 | 5 => script.push(Command::Await(State::Current)),
                 6 => script.push(Command::Await(State::Syncing)),
@@ -156,7 +158,7 @@ impl Run {
             || match command {
                 Command::Start | Command::Inject(..) => true,
                 Command::Stop => world.nodes.iter().all(|node| node.qemu.is_none()),
-                Command::Write => world.goal != Intent::Write,
+                Command::Write => world.goal != Intent::Write && world.operation.is_none(),
                 Command::Migrate => world.migration.is_none(),
                 Command::Wait(ticks) => elapsed >= ticks,
                 Command::Await(state) => world.store.latest.record.state == state,
@@ -183,6 +185,7 @@ impl Run {
             && world.checker.progressed_at >= since.max(world.tick - 1)
             && world.qemu_link(owner) == Link::Up
             && world.migration.is_none()
+            && !world.has_former_copy
             && world.store.delayed.is_empty();
         // The only current copy was destroyed, and the guest must stay stopped.
         let is_destroyed =

@@ -52,6 +52,8 @@ pub(crate) enum Purpose {
         renewed: u32,
     },
     Migration(u64),
+    /// Requires that the guest is not being migrated, and does not run on the replica's node.
+    Retarget,
 }
 
 #[derive(Debug, Clone)]
@@ -169,6 +171,9 @@ impl World {
                 is_fenced && (is_unchanged || self.is(Mutation::TakeOverUnchecked))
             }
             Purpose::Migration(id) => is_unchanged && files.migration == Some(id),
+            Purpose::Retarget => {
+                is_unchanged && self.migration.is_none() && self.nodes[1 - files.owner()].qemu.is_none()
+            }
         };
         if is_valid {
             self.check_commit(&transaction.record);
@@ -176,7 +181,7 @@ impl World {
                 let owner = files.owner();
                 files.record = transaction.record.clone();
                 match transaction.purpose {
-                    Purpose::Record => {}
+                    Purpose::Record | Purpose::Retarget => {}
                     Purpose::Takeover { .. } => files.lease = files.lease.filter(|holder| *holder != owner),
                     Purpose::Migration(id) => (files.lease, files.migrated) = (Some(files.owner()), Some(id)),
                 }
@@ -184,6 +189,9 @@ impl World {
                     files.migration = None;
                 }
             });
+            if matches!(transaction.purpose, Purpose::Retarget) {
+                self.replace_node(1 - self.store.latest.owner());
+            }
         }
         is_valid
     }

@@ -22,7 +22,7 @@ pub(crate) const NAMES: [&str; 2] = ["a", "b"];
 pub(crate) const SECOND: u32 = 4;
 
 /// The processes that get a step on each node in a tick. Each returns whether it has done something.
-const SCHEDULE: [fn(&mut World, usize) -> bool; 13] = [
+const SCHEDULE: [fn(&mut World, usize) -> bool; 14] = [
     World::step_guest,
     World::step_primary,
     World::step_guest,
@@ -36,6 +36,7 @@ const SCHEDULE: [fn(&mut World, usize) -> bool; 13] = [
     World::step_late_effects,
     World::step_ha,
     World::step_migration,
+    World::step_changes,
 ];
 
 /// The steps in a tick.
@@ -70,6 +71,8 @@ pub(crate) struct Node {
     /// The tick of the last renewal of its HA lease.
     pub(crate) renewed: u32,
     pub(crate) is_paused_by_user: bool,
+    /// Something has written to the volume since its witness was taken.
+    pub(crate) is_touched: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -84,6 +87,10 @@ pub(crate) struct World {
     pub(crate) goal: Intent,
     pub(crate) restarts_at: Option<u32>,
     pub(crate) migration: Option<Migration>,
+    /// The node on which an offline operation still writes, and the tick of its end.
+    pub(crate) operation: Option<(usize, u32)>,
+    /// A third node still has the copy from its time as the replica.
+    pub(crate) has_former_copy: bool,
     /// For each node and kind, the tick at which its fault ends.
     pub(crate) fault_ends: [[u32; Kind::ALL.len()]; 2],
     /// The last of those.
@@ -107,6 +114,8 @@ impl World {
             goal: Intent::Stop,
             restarts_at: None,
             migration: None,
+            operation: None,
+            has_former_copy: false,
             fault_ends: Default::default(),
             healed_at: 0,
             mutation: None,

@@ -193,12 +193,9 @@ async fn check_replicable(
     old: &VmConfig,
     new: &VmConfig,
 ) -> Result<()> {
-    let allows_async_state = eligibility::allows_async_state(registry, vmid).await?;
     let (old, new) = (applied(old), applied(new));
     eligibility::check_new_sata(registry, vmid, &old, &new).await?;
-    let check = |config| {
-        eligibility::check(registry, (vmid, GuestKind::Vm, config), &record.replica, allows_async_state)
-    };
+    let check = |config| eligibility::check(registry, (vmid, GuestKind::Vm, config), &record.replica);
     let Err(error) = check(&new).await else { return Ok(()) };
     if error.is_retryable() || check(&old).await.is_ok() {
         return Err(error);
@@ -271,6 +268,9 @@ async fn admit(
         && let Some(stored) = store::sync_record(registry, vmid, Read::Local).await?
     {
         check_primary(registry, vmid, &stored.value)?;
+        if is_locking {
+            sync::catch_up::interrupt(&Driver::of(replication, vmid)).await?;
+        }
         if becomes_template {
             reject(registry, vmid, "it cannot become a template").await?;
         }

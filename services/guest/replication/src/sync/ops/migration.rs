@@ -49,13 +49,13 @@ pub(crate) async fn plan(
     let Some(Stored { value: record, .. }) = own_record(registry, vmid).await? else { return Ok(()) };
     let required = store::selection(registry, vmid, config).await?.required();
     let (target, storage) = (&request.target, &request.target_storage);
-    let mut volumes = Vec::from_iter(begun.volumes.iter_mut().filter(|it| required.contains(&it.volume_id)));
+    let volumes = Vec::from_iter(begun.volumes.iter().filter(|it| required.contains(&it.volume_id)));
     if *target == record.replica && record.is_diverged {
         begun.obstacles.push(replication_core::Error::Diverged { node: target.clone() }.to_string());
         return Ok(());
     }
     let keeps_storage = |id: &String| storage.is_empty() || id.starts_with(&format!("{storage}:"));
-    // After a crash, the replica may lack the last change of the UEFI variables or the TPM's state.
+    // After a crash under release 0.2.1, the replica may lack the last change of the UEFI variables or the TPM's state.
     let has_all_state =
         record.is_clean || registry.is_running(vmid) || volumes.iter().all(|it| Slot::of(&it.key).is_some());
     let may_swap = !required.is_empty()
@@ -72,7 +72,7 @@ pub(crate) async fn plan(
             found.iter().any(|it| it.volume_id == ours.volume_id && it.bytes == ours.virtual_bytes)
         })
     };
-    let Some(found) = found.filter(fits) else {
+    if found.filter(fits).is_none() {
         if let Err(error) = sync::check_no_override(registry, vmid, &record).await {
             begun.obstacles.push(quorate_daemon::telemetry::chain(&error));
         }
@@ -88,14 +88,18 @@ pub(crate) async fn plan(
             )
         }));
         return Ok(());
-    };
-    for volume in &mut volumes {
+    }
+    let survey = sync::snapshots::survey(registry, vmid, &record, config).await?;
+    for volume in begun
+        .volumes
+        .iter_mut()
+        .filter(|it| required.contains(&it.volume_id) || survey.has_whole(&it.volume_id))
+    {
         volume.set_transfer(VolumeTransfer::None);
         volume.stays_as_replica = true;
     }
     begun.swaps_replica = true;
-    let lacks = |name: &&str| found.iter().any(|volume| !volume.snapshots.iter().any(|one| one == name));
-    for name in config.snapshots().map(|(name, _)| name).filter(lacks).filter(|_| !request.check_only) {
+    for name in survey.missing.iter().filter(|_| !request.check_only) {
         let message = format!(
             "guest {vmid}: node '{target}' lacks snapshot '{name}'; a rollback to it needs node '{}'",
             registry.node
@@ -164,6 +168,7 @@ pub(crate) async fn commit(
                 Some(vm) => {
                     check_not_resumed(&vm).await?;
                     let Stored { value, version } = control::switchover(replication, vmid, id).await?;
+                    sync::replica::open_deferred(&Driver::of(replication, vmid)).await?;
                     (value, version)
                 }
                 None if is_live(registry, vmid).await? => {

@@ -1,34 +1,32 @@
-//! Snapshots of a replicated VM on LVM-thin and ZFS.
+//! Taking and deleting a snapshot of a replicated VM.
 //!
-//! A current replica takes the snapshot in the same pause as the primary. Any other lacks it, and a rollback there is rejected.
-//! Two snapshots of one name never differ: the replica deletes a leftover first, and one that it has taken too late.
+//! A current replica takes the snapshot in the same pause as the primary. Any other is kept stale until the snapshot is listed, and
+//! gets it in its [next resync](crate::sync::snapshots).
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use guestd_qemu::vm::Vm;
-use guestd_registry::{Registry, error::VolumeError};
+use guestd_registry::Registry;
 use quorate_client::Priority;
-use quorate_daemon::{client::deadline, telemetry::chain};
+use quorate_daemon::{client::deadline, clock::now, telemetry::chain};
 use quorate_formats::{
-    guest::{VmConfig, VolumeId, references},
-    replication::sync::{Record, State},
+    guest::VmConfig,
+    replication::sync::{Cause, Record, State},
 };
-use quorate_proto::guest::v1::{
-    SnapshotReplicaRequest, SnapshotReplicaResponse, snapshot_replica_request::Action,
-};
-use quorate_storage::SnapshotAction;
+use quorate_proto::guest::v1::{SnapshotReplicaRequest, snapshot_replica_request::Action};
 use quorate_types::{Reason, Vmid};
 
-use super::{is_replicated, own_record};
+use super::own_record;
 use crate::{
-    Replication, Result,
-    error::{failed, invalid_field, rejected},
+    Error, Replication, Result,
+    error::{rejected, warn},
     store::{self, Read},
     sync::{
-        self, control,
+        self,
+        control::{self, Suspension},
         driver::Driver,
-        replica,
-        state_disks::{self, Unsent},
+        snapshots::{self, Ledger, Part},
+        witness,
     },
 };
 
@@ -37,93 +35,146 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long it may take to delete a snapshot.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Has the replica apply `action` to those of the `volumes` that it has a copy of.
+/// A change of a VM's snapshots, under the guest lock. It does nothing for a VM without a synchronous job.
+#[derive(Default)]
+#[must_use]
+pub struct Change {
+    driver: Option<Arc<Driver>>,
+    /// Present unless the replica takes part.
+    suspension: Option<Suspension>,
+    /// The VM is stopped, and its witness has held until this change.
+    was_unchanged: bool,
+    /// The sequence of the record at the beginning.
+    sequence: u64,
+}
+
+impl Change {
+    /// Begins it, before any volume is touched.
+    pub async fn begin(replication: &Replication, vmid: Vmid) -> Result<Self> {
+        let registry = &replication.registry;
+        let Some(record) = own_record(registry, vmid).await?.map(|stored| stored.value) else {
+            return Ok(Self::default());
+        };
+        let (driver, mut change) = (Driver::of(replication, vmid), Self::default());
+        // A resync would miss the new snapshot, or read a deleted one.
+        if record.state != State::Current {
+            change.suspension = Some(control::suspend(&driver).await?);
+        }
+        if !sync::has_qemu(registry, vmid) {
+            // A snapshot inside a file would look like another program's write.
+            let export = driver.export().await;
+            witness::review(&driver, &record, &export).await?;
+            change.was_unchanged = witness::is_unchanged(registry, vmid).await;
+            witness::remove(registry, vmid, &export).await?;
+        }
+        Ok(Self { driver: Some(driver), sequence: record.sequence, ..change })
+    }
+
+    /// Whether the VM has a synchronous job.
+    pub const fn is_replicated(&self) -> bool {
+        self.driver.is_some()
+    }
+
+    async fn record(&self) -> Result<Option<(Arc<Driver>, Record)>> {
+        let Some(driver) = self.driver.clone() else { return Ok(None) };
+        let stored = store::sync_record(&driver.registry, driver.vmid, Read::Latest).await?;
+        Ok(stored.map(|stored| (driver, stored.value)))
+    }
+
+    /// Makes the replica stale, because it cannot get the snapshot now.
+    async fn defer(&mut self, driver: &Arc<Driver>, record: &Record, name: &str, cause: &str) -> Result<()> {
+        // The replica may be the only valid copy.
+        if let Some(mismatch) = sync::local::mismatch(&driver.registry, driver.vmid, record).await? {
+            return Err(sync::invalid_copy(&driver.registry, driver.vmid, mismatch));
+        }
+        self.suspension = Some(control::suspend(driver).await?);
+        let message =
+            format!("the replica on node '{}' gets snapshot '{name}' in a resync: {cause}", record.replica);
+        driver.announce(Priority::Warning, &message);
+        Ok(())
+    }
+
+    /// Takes the replica's snapshot of the disks. `vm` is paused, and stays so until this returns.
+    pub async fn create(&mut self, vm: Option<&Vm>, name: &str, section: &VmConfig) -> Result<()> {
+        let Some((driver, record)) = self.record().await?.filter(|_| self.suspension.is_none()) else {
+            return Ok(());
+        };
+        let (registry, vmid) = (&driver.registry, driver.vmid);
+        // Unfinished writes may have reached only one copy.
+        let is_settled = match vm {
+            Some(vm) => !has_failed_request(vm).await?,
+            None => record.is_clean,
+        };
+        let is_intact =
+            async || super::migration::inspect(registry, vmid, &record).await.is_ok_and(|it| it.is_some());
+        let cause = if record.state != State::Current {
+            format!("it is {}", record.state)
+        } else if !is_settled {
+            "the VM has unfinished writes".to_owned()
+        } else if vm.is_none() && !(self.was_unchanged && is_intact().await) {
+            "nothing proves that both copies are unchanged since the VM has stopped".to_owned()
+        } else {
+            let created = async {
+                let parts = snapshots::parts(registry, vmid, &record, (name, section)).await?;
+                let ids = Vec::from_iter(parts.into_iter().filter(|it| !it.is_whole).map(|it| it.volume));
+                let limit = CREATE_TIMEOUT.saturating_mul(ids.len().max(1).try_into().unwrap_or(u32::MAX));
+                call(&driver, &record, (Action::Create, name), ids, limit).await
+            };
+            // The call may still take effect. The replica then finds the commit of `stale`, and deletes its snapshot.
+            let Err(error) = created.await else { return Ok(()) };
+            chain(&error)
+        };
+        self.defer(&driver, &record, name, &cause).await
+    }
+
+    /// Completes a snapshot that this node has taken: sends its memory and its copy of the TPM's state.
+    pub async fn finish(&mut self, name: &str, section: &VmConfig) -> Result<()> {
+        let Some((driver, record)) = self.record().await? else { return Ok(()) };
+        let parts = snapshots::parts(&driver.registry, driver.vmid, &record, (name, section)).await?;
+        Ledger::note(&driver.registry, driver.vmid, &parts, true).await?;
+        self.renew_witness(&driver, &record).await;
+        for part in parts.iter().filter(|part| part.is_whole) {
+            if self.suspension.is_none()
+                && let Err(error) = snapshots::send_whole(&driver, &record, part, false).await
+            {
+                self.defer(&driver, &record, name, &chain(&error)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins a new generation if the replica has failed during a deletion, because a comparison may have read freed tables.
+    async fn check_undisturbed(&self) -> Result<()> {
+        let is_disturbed =
+            |(_, record): &(_, Record)| self.suspension.is_none() && record.sequence != self.sequence;
+        let Some((driver, _)) = self.record().await?.filter(is_disturbed) else { return Ok(()) };
+        let (registry, vmid, _suspension) = (&driver.registry, driver.vmid, control::suspend(&driver).await?);
+        let Some(stored) = own_record(registry, vmid).await? else { return Ok(()) };
+        sync::commit(registry, vmid, stored.version, &stored.value.next_generation(Cause::BitmapLost, now()))
+            .await
+    }
+
+    async fn renew_witness(&self, driver: &Driver, record: &Record) {
+        let export = driver.export().await;
+        if self.was_unchanged && export.is_none() {
+            witness::after_export(&driver.registry, driver.vmid, record.volumes.iter().cloned().collect())
+                .await;
+        }
+    }
+}
+
 async fn call(
-    registry: &Registry,
-    vmid: Vmid,
+    driver: &Driver,
     record: &Record,
     (action, name): (Action, &str),
-    volumes: &[VolumeId],
+    volume_ids: Vec<String>,
+    limit: Duration,
 ) -> Result<()> {
-    let replicated = volumes.iter().filter(|volume| is_replicated(record, volume));
-    let volume_ids: Vec<String> = replicated.map(ToString::to_string).collect();
-    if volume_ids.is_empty() {
-        return Ok(());
-    }
-    let timeout = match action {
-        Action::Create => CREATE_TIMEOUT.saturating_mul(volume_ids.len().try_into().unwrap_or(u32::MAX)),
-        _ => DELETE_TIMEOUT,
-    };
-    let (generation, name, action) = (record.generation, name.to_owned(), action.into());
-    let request = SnapshotReplicaRequest { vmid: vmid.get(), generation, name, action, volume_ids };
-    let done = sync::client(registry, &record.replica)?.snapshot_replica(deadline(request, timeout)).await;
+    let (vmid, generation, name, action) = (driver.vmid, record.generation, name.to_owned(), action.into());
+    let request = SnapshotReplicaRequest { vmid: vmid.get(), generation, name, action, volume_ids, bytes: 0 };
+    let done =
+        sync::client(&driver.registry, &record.replica)?.snapshot_replica(deadline(request, limit)).await;
     done.map(drop).map_err(|status| sync::peer_error(vmid, &record.replica, status))
-}
-
-/// Checks that a snapshot can be taken, and frees its name on the replica. The caller holds the guest lock.
-pub async fn prepare(registry: &Registry, vmid: Vmid, name: &str, volumes: &[VolumeId]) -> Result<()> {
-    let Some(stored) = own_record(registry, vmid).await? else { return Ok(()) };
-    call(registry, vmid, &stored.value, (Action::Delete, name), volumes).await.map_err(|error| {
-        let cause = format!(
-            "a snapshot needs the replica on node '{}', which may have an older one of that name: {}; retry when that \
-             is resolved, or delete the job with 'pvesr delete'",
-            stored.value.replica,
-            chain(&error)
-        );
-        failed(vmid, cause)
-    })
-}
-
-/// Takes the replica's part of a snapshot. `vm` is paused, and stays so until this returns.
-pub async fn create(
-    replication: &Replication,
-    vmid: Vmid,
-    vm: Option<&Vm>,
-    name: &str,
-    volumes: &[VolumeId],
-) -> Result<()> {
-    let registry = &replication.registry;
-    if own_record(registry, vmid).await?.is_none() {
-        return Ok(());
-    }
-    let Some(record) = store::sync_record(registry, vmid, Read::Latest).await?.map(|stored| stored.value)
-    else {
-        return Ok(());
-    };
-    // Unfinished writes may have reached only one copy.
-    let is_settled = match vm {
-        Some(vm) => !has_failed_request(vm).await?,
-        None => record.is_clean,
-    };
-    let cause = if record.state != State::Current {
-        format!("it is {}", record.state)
-    } else if !is_settled {
-        "the VM has unfinished writes".to_owned()
-    } else if vm.is_none() && !are_unchanged(registry, vmid, &record).await {
-        "nothing proves that both copies are unchanged since the VM has stopped".to_owned()
-    } else {
-        let created = async {
-            if let Some(vm) = vm {
-                let sent = state_disks::send_if_current(&Driver::of(replication, vmid), vm).await;
-                sent.map_err(Unsent::into_error)?;
-            }
-            call(registry, vmid, &record, (Action::Create, name), volumes).await
-        };
-        let Err(error) = created.await else { return Ok(()) };
-        // The call may still take effect. The replica then finds this commit, and deletes its snapshot.
-        drop(control::suspend(&Driver::of(replication, vmid)).await?);
-        chain(&error)
-    };
-    let message =
-        format!("guest {vmid}: the replica on node '{}' lacks snapshot '{name}': {cause}", record.replica);
-    registry.cluster_log(Priority::Warning, message).await;
-    Ok(())
-}
-
-/// Whether no other program can have written to either copy of a stopped VM.
-async fn are_unchanged(registry: &Registry, vmid: Vmid, record: &Record) -> bool {
-    sync::witness::is_unchanged(registry, vmid).await
-        && super::migration::inspect(registry, vmid, record).await.is_ok_and(|found| found.is_some())
 }
 
 /// Whether a request of the paused VM waits for its retry.
@@ -132,81 +183,49 @@ pub(super) async fn has_failed_request(vm: &Vm) -> Result<bool> {
     Ok(seen.fault.is_some() || seen.graph == replication_core::primary::Graph::Broken)
 }
 
-/// Deletes a snapshot from the replica. If that fails, it stays there with a warning.
-pub async fn delete(registry: &Registry, vmid: Vmid, name: &str, snapshot: &VmConfig) -> Result<()> {
-    let Some(stored) = own_record(registry, vmid).await? else { return Ok(()) };
-    let volumes = Vec::from_iter(references::active(snapshot).iter().filter_map(|one| one.volume().cloned()));
-    if let Err(error) = call(registry, vmid, &stored.value, (Action::Delete, name), &volumes).await {
-        let (node, cause) = (&stored.value.replica, chain(&error));
-        let message =
-            format!("guest {vmid}: snapshot '{name}' stays in the replica on node '{node}': {cause}");
-        registry.cluster_log(Priority::Warning, message).await;
-    }
-    Ok(())
-}
-
-/// Serves `SnapshotReplica`: creates or deletes a snapshot of this node's replica.
-pub(in crate::sync) async fn snapshot(
-    registry: &Registry,
-    caller: &str,
-    request: SnapshotReplicaRequest,
-) -> Result<SnapshotReplicaResponse> {
-    let (vmid, name) = (Vmid::try_from(request.vmid)?, request.name.as_str());
-    guestd_volumes::check_snapshot_name(name)?;
-    // The lock makes a deletion wait for an earlier creation that the primary has given up on.
-    let _guest_lock = registry.lock_guest(vmid).await;
-    let record = replica::authorize(registry, vmid, caller, request.generation).await?;
-    let mut volumes = Vec::new();
-    for id in &request.volume_ids {
-        // Before its first resync, the replica has no volumes.
-        let has_none = match registry.storages.has_native_snapshot(&id.parse()?, name).await {
-            Err(VolumeError::VolumeUnknown(_)) => true,
-            found => !found?,
-        };
-        if !(has_none && request.action() == Action::Delete) {
-            volumes.push(replica::check_owned(registry, vmid, &record, id).await?);
-        }
-    }
-    match request.action() {
-        Action::Create => create_here(registry, vmid, &record, name, &volumes).await?,
-        Action::Delete => delete_here(registry, name, &volumes).await?,
-        Action::Rollback | Action::Unspecified => {
-            let reason = "expected CREATE or DELETE; a resync brings a rollback to the replica".to_owned();
-            return Err(invalid_field("action", reason));
-        }
-    }
-    Ok(SnapshotReplicaResponse {})
-}
-
-/// Snapshots all volumes. If one fails, or the record changes meanwhile, the snapshots are deleted again.
-async fn create_here(
-    registry: &Registry,
+/// Runs `here`, which deletes a snapshot from this node's volumes, and deletes it from the replica. A replica that is not current,
+/// or fails, deletes it later.
+pub async fn delete<E: From<Error>>(
+    replication: &Replication,
     vmid: Vmid,
-    record: &Record,
     name: &str,
-    volumes: &[VolumeId],
-) -> Result<()> {
-    let outdated =
-        || rejected(vmid, Reason::ReplicaNotCurrent, "the replica became stale during the snapshot");
-    if record.state != State::Current {
-        return Err(outdated());
-    }
-    let created = async {
-        for volume in volumes {
-            registry.storages.snapshot_volume(volume, SnapshotAction::Create, name).await?;
+    here: impl Future<Output = Result<(), E>>,
+) -> Result<(), E> {
+    let change = Change::begin(replication, vmid).await?;
+    let deleted = here.await;
+    change.check_undisturbed().await?;
+    deleted?;
+    let Some((driver, record)) = change.record().await? else { return Ok(()) };
+    change.renew_witness(&driver, &record).await;
+    if record.state == State::Current {
+        let deleted = async {
+            if snapshots::held(&driver.registry, vmid, &record).await?.is_none() {
+                let ids = record.volumes.iter().cloned().collect();
+                call(&driver, &record, (Action::Delete, name), ids, DELETE_TIMEOUT).await?;
+            }
+            Ok::<_, Error>(())
+        };
+        match deleted.await {
+            Ok(()) => return Ok(()),
+            Err(error) => warn(vmid, &error, "the replica deletes the snapshot later"),
         }
-        let now = store::sync_record(registry, vmid, Read::Latest).await?;
-        if now.is_some_and(|stored| stored.value == *record) { Ok(()) } else { Err(outdated()) }
-    };
-    let Err(error) = created.await else { return Ok(()) };
-    delete_here(registry, name, volumes).await.and(Err(error))
+    }
+    // The next snapshot of this name must get another `snaptime`, because the replica tells them apart by that.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    Ok(())
 }
 
-async fn delete_here(registry: &Registry, name: &str, volumes: &[VolumeId]) -> Result<()> {
-    for volume in volumes {
-        if registry.storages.has_native_snapshot(volume, name).await? {
-            registry.storages.snapshot_volume(volume, SnapshotAction::Delete, name).await?;
-        }
-    }
-    Ok(())
+/// Rejects a rollback if this node has an earlier snapshot of that name, as after the promotion of a stale replica.
+pub async fn check_rollback(registry: &Registry, vmid: Vmid, name: &str, section: &VmConfig) -> Result<()> {
+    let Some(stored) = own_record(registry, vmid).await? else { return Ok(()) };
+    let (parts, ledger) = (
+        snapshots::parts(registry, vmid, &stored.value, (name, section)).await?,
+        Ledger::read(registry, vmid).await?,
+    );
+    let Some(Part { volume, .. }) = parts.iter().find(|part| ledger.contradicts(part)) else { return Ok(()) };
+    let cause = format!(
+        "{volume} on node '{}' has not received snapshot '{name}', so nothing was rolled back; delete that snapshot",
+        registry.node
+    );
+    Err(rejected(vmid, Reason::ReplicaCopyInvalid, cause))
 }

@@ -44,7 +44,7 @@ pub(crate) async fn verify(replication: &Replication, id: JobId, progress: &Prog
     let record = comparable(registry, vmid).await?.value;
     let (verifier, mut total) = (Verifier { driver: Driver::of(replication, vmid), record: &record }, 0);
     let selection = store::selection(registry, vmid, &loaded.config).await?;
-    // The UEFI variables and the TPM's state are copied with a delay.
+    // The copies of the UEFI variables and the TPM's state may differ in bytes that are not in use.
     for disk in selection.volumes.iter().filter(|disk| Slot::of(&disk.key).is_some()) {
         let bytes = registry.volumes.volume(&disk.volume).await?.virtual_bytes;
         progress.log(format!("{}: comparing {bytes} bytes with node '{}'", disk.key, record.replica));
@@ -143,7 +143,7 @@ impl Verifier<'_> {
         sync::commit(registry, vmid, version, &value.next_generation(Cause::CopyReplaced, now())).await?;
         let message = format!(
             "guest {vmid}: the copies of disk {key} on nodes '{}' and '{}' differ at byte {offset}; the replica is now \
-             stale, and is overwritten while the VM runs; check the storages of both nodes",
+             stale, and is overwritten; check the storages of both nodes",
             value.primary, value.replica
         );
         registry.cluster_log(Priority::Error, message.clone()).await;

@@ -1,4 +1,4 @@
-//! The saved memory of a VM that has no qcow2 disk to keep it in.
+//! The saved memory of a VM that has no qcow2 disk to keep it in, or whose disk is replicated.
 //!
 //! QEMU saves memory only into qcow2. The raw volume `vm-VMID-memory-SNAPSHOT` therefore holds a qcow2 image of no use as a
 //! disk, with one internal snapshot.
@@ -54,7 +54,7 @@ pub(super) async fn check_space(
 /// A snapshot's `vmstate`, if that is such a volume.
 pub(crate) fn volume_of(snapshot: &VmConfig) -> Option<VolumeId> {
     let volume: VolumeId = snapshot.get("vmstate")?.parse().ok()?;
-    volume.name().starts_with(&format!("vm-{}-memory-", volume.owner()?)).then_some(volume)
+    volume.file_name().starts_with(&format!("vm-{}-memory-", volume.owner()?)).then_some(volume)
 }
 
 /// Whether a snapshot's `vmstate` is a volume that Proxmox VE has filled, in a format that only its own QEMU reads. That

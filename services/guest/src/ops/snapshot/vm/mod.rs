@@ -11,7 +11,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use engine_core::Phase;
 use guest_core::command_line::Running;
-use guestd_qemu::{agent, vm::Vm};
+use guestd_qemu::{
+    agent,
+    replication::{bitmaps, graph::without_quorum},
+    vm::Vm,
+};
 use guestd_registry::{LoadedConfig, engine::Operation};
 use guestd_replication::{guard, snapshot as replicated};
 use guestd_volumes::{has_native_snapshots, reserve, state_file::STATE_BYTES};
@@ -92,13 +96,14 @@ fn is_always_covered(disk: &Disk) -> bool {
     disk.is_backed_up && Slot::of(&disk.key).is_some()
 }
 
-/// Snapshots the disks, and the `memory` of a running VM, and adds what holds them to the section `snapshot`.
+/// Snapshots the disks, and the `memory` of a running VM, and adds what holds them to the section `snapshot`. The caller keeps the
+/// result until it has committed that section.
 pub(super) async fn take(
     guest: &mut Admitted<'_>,
     operation: &Operation,
     (name, snapshot): (&str, &mut VmConfig),
     memory: bool,
-) -> Result<(), Error> {
+) -> Result<replicated::Change, Error> {
     let (guests, vmid) = (guest.guests(), guest.vmid());
     let disks = guests.storages.disks(&guest.config, is_covered, "detach it to take a snapshot").await?;
     let storages = guests.storages.storage_config().await?;
@@ -130,13 +135,16 @@ pub(super) async fn take(
     snapshot.remove(TPM_COPY);
     Running::default().write(snapshot);
     if let Some(vm) = vm.as_ref().filter(|_| memory) {
-        guard::reject(guests, vmid, "a snapshot cannot include its memory").await?;
         if let Some(key) = guest_core::shared_directory::first_key(&guest.config) {
             let reason =
                 format!("a rollback would not revert the files of {key}; take the snapshot without memory");
             return Err(Error::invalid("with_memory", reason));
         }
         let state = match (live.first(), native.first()) {
+            // A volume of its own reaches the replica without interrupting the replication of the disk.
+            (Some(first), _) if guard::is_copied(guests, vmid, &first.volume).await? => {
+                memory::name_volume(guests, vmid, &first.volume, name).await?
+            }
             (Some(first), _) => first.volume.clone(),
             (None, Some(first)) => memory::name_volume(guests, vmid, first, name).await?,
             (None, None) => {
@@ -147,8 +155,8 @@ pub(super) async fn take(
         snapshot.set("vmstate", &state.to_string());
         vm.running().await?.write(snapshot);
     }
-    replicated::prepare(guests, vmid, name, &native).await?;
     native::prepare_snapshot(guest, operation, (name, &*snapshot), &native).await?;
+    let mut change = replicated::Change::begin(&guests.replication, vmid).await?;
     for disk in &unlisted {
         if delete_from_image(guests, guest, (&disk.volume, name), false).await? {
             let message = format!("guest {vmid}: deleted an unlisted snapshot '{name}' from {}", disk.volume);
@@ -166,13 +174,16 @@ pub(super) async fn take(
         }
     }
     match &vm {
-        _ if !native.is_empty() => {
-            together::snapshot_together(guests, vmid, vm.as_deref(), (name, &*snapshot), &native, &live).await
+        _ if !native.is_empty() || change.is_replicated() => {
+            let named = (name, &*snapshot);
+            together::snapshot_together(guests, &mut change, vm.as_deref(), named, &native, &live).await
         }
         Some(vm) if memory => run_job(vm, "snapshot-save", name, &block_nodes(&live)).await,
         Some(vm) => while_frozen(guests, vm, name, snapshot_qcow2_disks(vm, name, &live)).await,
         None => Ok(()),
-    }
+    }?;
+    change.finish(name, snapshot).await?;
+    Ok(change)
 }
 
 /// Runs `take`, which takes the snapshot `name`, with the VM's file systems frozen if it has a guest agent.
@@ -209,9 +220,11 @@ pub(crate) async fn erase_snapshot(
     let snapshot = find_snapshot(vmid, &loaded.config, name)?;
     replicated::before_deletion(&guests.replication, vmid, name).await;
     let unless_forced = |error| if force { Ok(()) } else { Err(error) };
-    delete_from_images(guests, loaded, (name, &snapshot), false).await.or_else(unless_forced)?;
-    delete_native_snapshots(guests, vmid, name, &snapshot, false).await.or_else(unless_forced)?;
-    replicated::delete(guests, vmid, name, &snapshot).await.map_err(Error::from).or_else(unless_forced)?;
+    let here = async {
+        delete_from_images(guests, loaded, (name, &snapshot), false).await.or_else(unless_forced)?;
+        delete_native_snapshots(guests, vmid, name, &snapshot, false).await
+    };
+    Box::pin(replicated::delete(&guests.replication, vmid, name, here)).await.or_else(unless_forced)?;
     if let Some(vm) = guests.vm(vmid).filter(|_| memory::volume_of(&snapshot).is_some()) {
         memory::detach(&vm).await?;
     }
@@ -320,9 +333,14 @@ async fn delete_from_open_image(guests: &Guests, vm: &Vm, disk: &Disk, name: &st
     let found = nodes.as_array().into_iter().flatten().find(|one| one["node-name"] == node);
     let known = found.and_then(|one| one["image"]["snapshots"].as_array());
     let arguments = json!({ "device": node, "name": name });
+    let execute = async |command| Ok::<_, Error>(vm.execute(command, arguments.clone()).await?);
+    let direct = async |command| match vm.replication.is_enabled() {
+        true => vm.while_paused(without_quorum(vm, execute(command))).await,
+        false => execute(command).await,
+    };
     if !known.into_iter().flatten().any(|snapshot| snapshot["name"] == name) {
         // QEMU forgets a snapshot even if it cannot write the image's new list, as on a full storage. This writes the list.
-        vm.execute("blockdev-snapshot-internal-sync", arguments.clone()).await?;
+        direct("blockdev-snapshot-internal-sync").await?;
         // Only a repair frees the clusters of the forgotten snapshot, and that needs the image to be closed.
         let message = format!(
             "guest {}: the space of snapshot '{name}' stays allocated in {}; to reuse it, stop the VM and run \
@@ -331,8 +349,7 @@ async fn delete_from_open_image(guests: &Guests, vm: &Vm, disk: &Disk, name: &st
         );
         guests.cluster_log(Priority::Warning, message).await;
     }
-    vm.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
-    Ok(())
+    direct("blockdev-snapshot-delete-internal-sync").await.map(drop)
 }
 
 /// The disks that a rollback reverts. Fails, before anything is changed, if one of them cannot be reverted.
@@ -364,7 +381,8 @@ async fn disks_to_revert(
             templates::check_writable(guests, vmid, &disk.volume).await?;
             disks.push(disk);
         } else if is_always_covered(&disk)
-            || is_native(&disk) && guard::is_copied(guests, vmid, &disk.volume).await?
+            || (is_native(&disk) || disk.volume.format() == Format::Qcow2)
+                && guard::is_copied(guests, vmid, &disk.volume).await?
         {
             let reason = format!("it has no snapshot '{name}'; nothing was rolled back");
             return Err(VolumeError::VolumeFailed { volume: disk.volume.to_string(), reason }.into());
@@ -393,9 +411,7 @@ pub(super) async fn plan_rollback(
     let (guests, vmid, now) = (guest.guests(), guest.vmid(), &guest.config);
     let disks = disks_to_revert(guests, vmid, name, snapshot).await?;
     let next = rolled_back(now, name, snapshot);
-    if has_memory(snapshot) {
-        guard::reject(guests, vmid, "it cannot be rolled back to a snapshot with memory").await?;
-    }
+    replicated::check_rollback(guests, vmid, name, snapshot).await?;
     guard::check_rollback(guests, vmid, now, &next).await?;
     if starts {
         let resumed = Running::read(snapshot).filter(|_| has_memory(snapshot));
@@ -485,6 +501,10 @@ async fn load_memory(
     let mut nodes = block_nodes(&disks);
     if let Some(volume) = memory::volume_of(snapshot) {
         nodes.insert(0, memory::attach(guests, &vm, &volume).await?);
+    }
+    // QEMU loads no snapshot under a bitmap. After a rollback, the copies are compared in full anyway.
+    if vm.replication.is_enabled() {
+        bitmaps::replace(&vm, None).await?;
     }
     run_job(&vm, "snapshot-load", name, &nodes).await?;
     memory::detach(&vm).await?;

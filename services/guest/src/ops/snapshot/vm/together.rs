@@ -1,10 +1,9 @@
-//! Snapshots of a VM that has volumes with [native](super::native) snapshots.
+//! Snapshots of a VM that has volumes with [native](super::native) snapshots, or a synchronous replica.
 
-use guestd_qemu::vm::Vm;
+use guestd_qemu::{replication::graph::without_quorum, vm::Vm};
 use guestd_replication::snapshot as replicated;
 use quorate_formats::guest::{VmConfig, VolumeId, references::Disk};
 use quorate_storage::SnapshotAction;
-use quorate_types::Vmid;
 
 use super::{block_nodes, memory, run_job, snapshot_qcow2_disks, while_frozen};
 use crate::{error::Error, guests::Guests};
@@ -13,7 +12,7 @@ use crate::{error::Error, guests::Guests};
 /// also flushes QEMU's caches. Its memory is saved if `snapshot` has a `vmstate`.
 pub(super) async fn snapshot_together(
     guests: &Guests,
-    vmid: Vmid,
+    change: &mut replicated::Change,
     vm: Option<&Vm>,
     (name, snapshot): (&str, &VmConfig),
     volumes: &[VolumeId],
@@ -25,7 +24,7 @@ pub(super) async fn snapshot_together(
         for volume in volumes {
             guests.storages.snapshot_volume(volume, SnapshotAction::Create, name).await?;
         }
-        Ok::<_, Error>(replicated::create(&guests.replication, vmid, vm, name, volumes).await?)
+        Ok::<_, Error>(change.create(vm, name, snapshot).await?)
     };
     let Some(vm) = vm else { return create.await };
     if snapshot.get("vmstate").is_some() {
@@ -36,7 +35,7 @@ pub(super) async fn snapshot_together(
             }
             vm.while_paused(async {
                 create.await?;
-                run_job(vm, "snapshot-save", name, &nodes).await
+                without_quorum(vm, run_job(vm, "snapshot-save", name, &nodes)).await
             })
             .await
         };
@@ -45,7 +44,7 @@ pub(super) async fn snapshot_together(
     }
     let take = vm.while_paused(async {
         create.await?;
-        snapshot_qcow2_disks(vm, name, live).await
+        if live.is_empty() { Ok(()) } else { without_quorum(vm, snapshot_qcow2_disks(vm, name, live)).await }
     });
     while_frozen(guests, vm, name, take).await
 }

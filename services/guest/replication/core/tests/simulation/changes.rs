@@ -1,0 +1,186 @@
+//! The changes of a job around the core: a VM that runs without replication, a change of its disk, an offline operation that takes
+//! time, and another node for the replica.
+
+use std::rc::Rc;
+
+use replication_core::{
+    Record, State,
+    primary::{Action, Intent, Run},
+    replica,
+};
+
+use crate::{
+    checker::Violation,
+    disk::{BLOCKS, Volume},
+    driver::Daemon,
+    faults::Kind,
+    mutations::Mutation,
+    qemu::{DirtyBitmaps, Qemu},
+    store::{Purpose, Transaction},
+    world::{NAMES, SECOND, World},
+};
+
+/// How long an offline operation, or the move of a disk, takes.
+pub(crate) const DURATION: u32 = SECOND + SECOND / 2;
+/// The name of the node that was the replica before the job got another target.
+const FORMER: &str = "former";
+
+/// The move of a running VM's disk to another volume. A restart of the daemon abandons it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DiskChange {
+    /// The replica is suspended, until the VM can do without replication.
+    Interrupting,
+    /// It ends, or fails, at this tick.
+    Moving(u32),
+}
+
+impl World {
+    /// Starts the VM as it was started before its job existed.
+    pub(crate) fn launch_plain(&mut self) {
+        self.store.edit(0, |files| files.lease = Some(0));
+        self.nodes[0].qemu = Some(Qemu { is_plain: true, ..Qemu::new(None, false) });
+        self.resume(0);
+        self.goal = Intent::Run;
+        self.daemon(0).change = Some(DiskChange::Moving(DURATION));
+    }
+
+    pub(crate) fn step_changes(&mut self, node: usize) -> bool {
+        self.finish_operation(node) || self.step_running(node) || node == 0 && self.delete_former()
+    }
+
+    /// The operation writes once more, and replaces the volume as a restore does.
+    fn finish_operation(&mut self, node: usize) -> bool {
+        let is_due = self.operation.is_some_and(|(own, tick)| own == node && tick <= self.tick);
+        if is_due && !self.has(Kind::PowerLoss, node) {
+            self.operation = None;
+            self.write_directly(node);
+            self.recreate_volume(node);
+        }
+        is_due
+    }
+
+    /// Something other than the VM writes a block, which the guest then expects.
+    pub(crate) fn write_directly(&mut self, node: usize) {
+        let (block, number) = (self.rng.below(BLOCKS), self.checker.next_number());
+        let this = &mut self.nodes[node];
+        (this.volume.contents[block], this.volume.durable[block], this.is_touched) = (number, number, true);
+        (self.checker.acknowledged[block], self.checker.flushed[block]) = (number, number);
+    }
+
+    /// Another program writes to the volume of a stopped primary. The driver, not the core, withdraws a replica that is current or
+    /// whose commit is under way, and nothing notices a write while the core acts on its last view.
+    pub(crate) fn write_foreign(&mut self, node: usize) {
+        let pending = self.nodes[node].daemon.as_ref().and_then(|daemon| daemon.pending.as_ref());
+        let is_acting = pending.is_some_and(|it| matches!(it.action, Action::Commit(_) | Action::Launch(_)));
+        let files = &self.store.latest;
+        let is_stale = files.owner() == node && files.record.state != State::Current;
+        if is_stale && !is_acting && self.nodes[node].qemu.is_none() && self.store.delayed.is_empty() {
+            self.write_directly(node);
+        }
+    }
+
+    pub(crate) fn begin_disk_change(&mut self, node: usize) {
+        let may_begin = self.migration.is_none() && self.intent(node) == Intent::Run;
+        let has_vm = self.nodes[node].qemu.as_ref().is_some_and(|qemu| qemu.has_booted);
+        if let Some(daemon) = self.nodes[node].daemon.as_mut().filter(|_| may_begin && has_vm) {
+            daemon.change.get_or_insert(DiskChange::Interrupting);
+        }
+    }
+
+    /// The steps of the driver that interrupt and begin the replication of a running VM, between the core's actions.
+    fn step_running(&mut self, node: usize) -> bool {
+        let (intent, this) = (self.intent(node), &mut self.nodes[node]);
+        let Some(daemon) = this.daemon.as_mut().filter(|daemon| daemon.pending.is_none()) else {
+            return false;
+        };
+        let Some(qemu) = this.qemu.as_ref().filter(|_| intent == Intent::Run) else {
+            daemon.change = None;
+            let is_stopping = intent != Intent::Run && this.qemu.as_ref().is_some_and(|qemu| qemu.is_plain);
+            if is_stopping && self.migration.is_none() {
+                self.kill_qemu(node);
+            }
+            return false;
+        };
+        let (change, is_plain) = (daemon.change, qemu.is_plain);
+        let is_detached = qemu.remote.is_none() && !qemu.is_parked;
+        if qemu.is_frozen || change.is_none() && !is_plain {
+            return false;
+        }
+        let Some(record) = self.store.read(node).map(|files| files.record.clone()) else { return false };
+        let is_stale = record.primary == NAMES[node] && record.state == State::Stale;
+        match change {
+            Some(DiskChange::Interrupting) if is_stale && is_detached || self.is(Mutation::RetireAtOnce) => {
+                *self.daemon(node) = Daemon::new();
+                self.daemon(node).change = Some(DiskChange::Moving(self.tick + DURATION));
+                let qemu = self.qemu(node);
+                (qemu.is_plain, qemu.bitmaps, qemu.remote) = (true, None, None);
+                if qemu.run == Run::Held {
+                    self.resume(node);
+                }
+            }
+            Some(DiskChange::Moving(tick)) if tick <= self.tick => {
+                self.daemon(node).change = None;
+                let next = Rc::new(record.with_volumes(record.volumes.clone(), self.now().as_secs()));
+                let transaction =
+                    Transaction { expected: record.sequence, record: next, purpose: Purpose::Record };
+                if self.rng.below(2) == 0 && self.transact(node, transaction) {
+                    self.recreate_volume(node);
+                }
+            }
+            None if is_stale => {
+                let empty = DirtyBitmaps { generation: record.generation, older: None, newer: 0 };
+                let bitmaps = self.is(Mutation::BeginWithBitmap).then_some(empty);
+                *self.daemon(node) = Daemon::new();
+                let qemu = self.qemu(node);
+                (qemu.is_plain, qemu.bitmaps) = (false, bitmaps);
+            }
+            _ => return false,
+        }
+        self.log(format_args!("{}: after {change:?}", NAMES[node]));
+        true
+    }
+
+    /// The primary gives the job another target. The new node takes the old one's place in the model, under its name.
+    pub(crate) fn retarget(&mut self, node: usize) {
+        let files = self.store.read(node).filter(|files| files.owner() == node);
+        let Some(record) = files.map(|files| files.record.clone()) else { return };
+        // Like an operator, it gives a replica up only for a primary that works.
+        let works = self.nodes[node].qemu.as_ref().is_some_and(|qemu| qemu.run == Run::Running);
+        if works && self.nodes[node].daemon.is_some() {
+            let next = Rc::new(record.retargeted(NAMES[1 - node], self.now().as_secs()));
+            self.transact(
+                node,
+                Transaction { expected: record.sequence, record: next, purpose: Purpose::Retarget },
+            );
+        }
+    }
+
+    /// The commit of [`Self::retarget`] has taken effect.
+    pub(crate) fn replace_node(&mut self, node: usize) {
+        let this = &mut self.nodes[node];
+        this.volume = Volume { is_replaced: true, ..Volume::default() };
+        (this.export, this.saved_bitmap, Rc::make_mut(&mut this.copy).stamp) = (None, None, None);
+        this.daemon = this.daemon.take().map(|_| Daemon::new());
+        self.recreate_volume(node);
+        self.has_former_copy = true;
+    }
+
+    fn delete_former(&mut self) -> bool {
+        let record: &Record = &self.store.latest.record;
+        let is_due = self.has_former_copy
+            && (replica::is_superseded(record, FORMER) || self.is(Mutation::DeleteEarly));
+        if is_due {
+            self.has_former_copy = false;
+            // A copy that is replaced after the commit of `current` is a fault of its own.
+            let is_complete = |node: usize| self.has_all_writes(node) || self.end_of_replacement(node) > 0;
+            let has_two_copies = is_complete(0) && is_complete(1);
+            self.checker.require(has_two_copies, Violation::FormerCopyDeleted);
+        }
+        is_due
+    }
+
+    fn end_of_replacement(&self, node: usize) -> u32 {
+        self.fault_ends[node][Kind::ReplaceVolume as usize]
+            .max(self.fault_ends[node][Kind::RevertVolume as usize])
+    }
+}

@@ -1,0 +1,141 @@
+//! `quorate-tpm-relay`: passes the messages between a VM's QEMU and its swtpm, and holds a response until a replica has the state.
+//!
+//! A failed write would put swtpm into failure mode, so it writes only its local volume. QEMU cannot reconnect to a TPM, so every
+//! VM with one has a relay from its start. Without the socket [`GATE`], the relay holds nothing back and needs no daemon.
+//!
+//! Usage: `quorate-tpm-relay DIRECTORY STATE`, with the VM's run directory and swtpm's state file. Standard input is the socket on
+//! which QEMU connects, and standard output is connected to swtpm's control channel. Source: swtpm_ioctls(3).
+
+mod gate;
+
+use std::{
+    env,
+    io::{self, IoSlice, IoSliceMut, Read as _, Write as _},
+    mem::MaybeUninit,
+    net::Shutdown,
+    os::{
+        fd::{AsFd as _, OwnedFd},
+        unix::net::{UnixListener, UnixStream},
+    },
+    path::PathBuf,
+    process::{self, ExitCode},
+    thread,
+};
+
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, recvmsg, sendmsg,
+};
+
+use crate::gate::Gate;
+pub use crate::gate::{GATE, used_part};
+
+/// The program.
+pub const PROGRAM: &str = "quorate-tpm-relay";
+/// The size of the largest command or response of a TPM.
+const MESSAGE_BYTES: usize = 4096;
+/// The exit status of a usage error.
+const USAGE: u8 = 2;
+
+/// Entry point of the program. It exits when QEMU or swtpm closes the control channel.
+#[must_use]
+pub fn main() -> ExitCode {
+    let arguments: Vec<PathBuf> = env::args_os().skip(1).map(PathBuf::from).collect();
+    match &arguments[..] {
+        [directory, state] => exit(run(&Gate::new(directory, state))),
+        [flag] if flag.as_os_str() == "--version" => {
+            println!("{PROGRAM} {}", env!("CARGO_PKG_VERSION"));
+            ExitCode::SUCCESS
+        }
+        _ => {
+            eprintln!("usage: {PROGRAM} DIRECTORY STATE (started by guestd for each VM with a TPM)");
+            ExitCode::from(USAGE)
+        }
+    }
+}
+
+fn exit(outcome: io::Result<()>) -> ! {
+    if let Err(error) = &outcome {
+        let _ = writeln!(io::stderr(), "{PROGRAM}: {error}");
+    }
+    process::exit(outcome.is_err().into())
+}
+
+fn run(gate: &Gate) -> io::Result<()> {
+    let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let swtpm = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let (responses, qemu) = (swtpm.try_clone()?, std::sync::Arc::new(std::sync::OnceLock::new()));
+    let connected = qemu.clone();
+    // This thread also ends the relay if swtpm is stopped before QEMU has connected.
+    thread::spawn(move || {
+        exit(forward(&responses, |bytes| {
+            let mut qemu: &UnixStream = connected.wait();
+            qemu.write_all(bytes)
+        }))
+    });
+    let (connection, _) = listener.accept()?;
+    forward_control(qemu.get_or_init(|| connection), &swtpm, gate)
+}
+
+/// Passes on what arrives, until the sender closes its end.
+fn forward(mut from: &UnixStream, mut pass: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+    let mut buffer = [0; MESSAGE_BYTES];
+    loop {
+        match from.read(&mut buffer) {
+            Ok(0) => return Ok(()),
+            Ok(length) => pass(&buffer[..length])?,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Passes QEMU's control messages on. The only descriptor among them is the data channel, which is replaced by a relayed one.
+fn forward_control(qemu: &UnixStream, mut swtpm: &UnixStream, gate: &Gate) -> io::Result<()> {
+    let mut buffer = [0; MESSAGE_BYTES];
+    loop {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut received = RecvAncillaryBuffer::new(&mut space);
+        let length = rustix::io::retry_on_intr(|| {
+            recvmsg(qemu, &mut [IoSliceMut::new(&mut buffer)], &mut received, RecvFlags::empty())
+        })?
+        .bytes;
+        if length == 0 {
+            return Ok(());
+        }
+        let channel = received.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
+            _ => None,
+        });
+        let mut sent = 0;
+        if let Some(channel) = channel {
+            let relayed = relay_data(channel, gate.clone())?;
+            let descriptors = [relayed.as_fd()];
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+            let mut attached = SendAncillaryBuffer::new(&mut space);
+            attached.push(SendAncillaryMessage::ScmRights(&descriptors));
+            sent = sendmsg(swtpm, &[IoSlice::new(&buffer[..length])], &mut attached, SendFlags::empty())?;
+        }
+        swtpm.write_all(&buffer[sent..length])?;
+    }
+}
+
+/// Relays the guest's commands and their responses. Returns swtpm's end of the new channel.
+fn relay_data(qemu: OwnedFd, mut gate: Gate) -> io::Result<UnixStream> {
+    let (qemu, (swtpm, theirs)) = (UnixStream::from(qemu), UnixStream::pair()?);
+    qemu.set_nonblocking(false)?;
+    let (commands, to_swtpm) = (qemu.try_clone()?, swtpm.try_clone()?);
+    // After an error, the other side sees its channel close, as it would without a relay.
+    thread::spawn(move || {
+        let _ = forward(&commands, |bytes| (&to_swtpm).write_all(bytes));
+        to_swtpm.shutdown(Shutdown::Both)
+    });
+    thread::spawn(move || {
+        let _ = forward(&swtpm, |bytes| {
+            gate.pass();
+            (&qemu).write_all(bytes)
+        });
+        qemu.shutdown(Shutdown::Both)
+    });
+    Ok(theirs)
+}
