@@ -34,11 +34,6 @@ async fn size(registry: &Registry, volume: &VolumeId) -> Result<Option<u64>> {
     }
 }
 
-/// Whether this is a raw state disk, which has no key. Its file grows with what is written to it, and any excess is unused.
-fn has_any_size(volume: &VolumeId, wanted: &api::ReplicaVolume) -> bool {
-    wanted.key.is_empty() && volume.format() == quorate_formats::guest::volume::Format::Raw
-}
-
 /// Whether a volume with `found` bytes is the replica of an earlier disk of its name. After a failover, the VM would see the rest
 /// of that disk. A larger volume with snapshots is kept, because it is the same disk as it was before a rollback.
 async fn is_of_larger_disk(
@@ -49,9 +44,8 @@ async fn is_of_larger_disk(
 ) -> Result<bool> {
     let rounding = if volume.is_file() { 0 } else { ROUNDING_MAX };
     let is_larger = found.is_some_and(|bytes| bytes > wanted.bytes.saturating_add(rounding));
-    Ok(is_larger
-        && !has_any_size(volume, wanted)
-        && registry.storages.native_snapshots(volume).await?.is_empty())
+    // A state disk has no key.
+    Ok(is_larger && !wanted.key.is_empty() && registry.storages.native_snapshots(volume).await?.is_empty())
 }
 
 /// Gives a qcow2 image exactly this size, and any other volume at least this size. No export may run.
@@ -143,7 +137,8 @@ pub(super) async fn prepare(
             free(registry, &wanted.volume_id).await?;
             found = None;
         }
-        if found.is_some_and(|bytes| bytes >= wanted.bytes || has_any_size(&volume, &wanted)) {
+        // A state disk has no key, and any length.
+        if found.is_some_and(|bytes| bytes >= wanted.bytes || wanted.key.is_empty()) {
             continue;
         }
         // No bitmap lists the new blocks, whose content may differ from the primary's.
