@@ -42,7 +42,7 @@ pub(crate) fn current(program: &str) -> Option<PathBuf> {
             _ => panic!("{output:?}"),
         }
     });
-    DIRECTORY.as_ref().inspect_err(not_tested).ok().map(|directory| directory.join(program))
+    DIRECTORY.as_ref().inspect_err(|why| not_tested(why)).ok().map(|directory| directory.join(program))
 }
 
 pub(crate) fn run_with<O: Operation>(target: &Target, operation: O, job: &Job) -> Result<O::Output, Error> {
