@@ -2,6 +2,8 @@
 //!
 //! The others have their own: `membershipd` stays small, `configd` and `gatewayd` load libraries that no other daemon needs,
 //! and `clusterd` runs its own executable for jobs that outlive an upgrade.
+//!
+//! It is also the backup worker, which has no launcher: `guestd` runs its own executable under that name.
 
 use std::{env, ffi::CStr, path::Path, process::ExitCode};
 
@@ -14,20 +16,22 @@ const DAEMONS: [(&CStr, Main); 5] = [
     (c"migrationd", migrationd::main),
     (c"quorumd", quorumd::main),
 ];
+const BACKUP_WORKER: (&CStr, Main) = (c"quorate-backup", backup_worker::main);
 /// The exit status of a usage error.
 const USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     let first = env::args_os().next().unwrap_or_default();
     let wanted = Path::new(&first).file_name().unwrap_or_default().as_encoded_bytes();
-    let Some((name, daemon)) = DAEMONS.into_iter().find(|(name, _)| name.to_bytes() == wanted) else {
+    let mut programs = DAEMONS.into_iter().chain([BACKUP_WORKER]);
+    let Some((name, program)) = programs.find(|(name, _)| name.to_bytes() == wanted) else {
         return run_directly();
     };
     // The kernel has named the process after this file.
     if let Err(error) = rustix::thread::set_name(name) {
         eprintln!("{}: cannot set the name of the process: {error}", name.to_string_lossy());
     }
-    daemon()
+    program()
 }
 
 fn run_directly() -> ExitCode {
