@@ -244,7 +244,8 @@ async fn verify_finds_a_damaged_replica_and_no_other_difference(lab: &Lab) {
         if is_stopped {
             qm_line(first, "stop 103").await;
             run_ok(second, "pvesr", &["verify", "103-0"]).await;
-            run_ok(first, "pvesr", &["disable", "103-0"]).await;
+            // The replica must not catch up before the last check.
+            run_ok(first, "pvesr", &words("update 103-0 --rate 0.001")).await;
         }
         let generation = record(first, "103").await.generation;
         damage();
@@ -256,7 +257,7 @@ async fn verify_finds_a_damaged_replica_and_no_other_difference(lab: &Lab) {
         assert!(record(first, "103").await.generation > generation);
         if is_stopped {
             run_refused(first, "pvesr", &["verify", "103-0"], "REPLICA_NOT_CURRENT").await;
-            run_ok(first, "pvesr", &["enable", "103-0"]).await;
+            run_ok(first, "pvesr", &words("update 103-0 --delete rate")).await;
         }
         assert_protected(first, second, "103").await;
     }
