@@ -31,7 +31,8 @@ class Consequences(Case):
         page.click("Enabled", "checkbox")
         page.sees("unable to start: 100 (shop), 101 (ci-runner)", "103 (resolver)", "will fail: lonely", within=DIALOG)
         page.click("Cancel")
-        page.click("Remove")
+        page.go("/cluster/storage")
+        page.menu("Actions for shared*", "Remove")
         page.sees("unable to start: 100 (shop)", "will fail: lonely", within=DIALOG)
         page.click("Cancel")
 

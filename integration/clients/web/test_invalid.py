@@ -17,10 +17,9 @@ class Invalid(Case):
                 page.click("Edit")
                 page.fill(f"Content of {path}", f"{before}\n{line}\n")
                 page.click("Save")
-                page.sees(f"line {before.count(chr(10)) + 2}", within="main .notice")
+                page.sees(f"{path}:{before.count(chr(10)) + 2}: ", within="main .notice")
                 self.assertEqual(on("hp1", f"pvecm cfg get {path}").rstrip("\n"), before)
-                page.fill(f"Content of {path}", f"{before}\n")
-                page.click("Cancel")
+                page.click("Discard")
 
     def test_the_api_rejects_what_could_never_work(self):
         config = "pvesh set /nodes/hp1/qemu/100/config"
