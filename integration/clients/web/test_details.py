@@ -10,7 +10,7 @@ DIALOG = "[role=dialog]"
 
 
 class Details(Case):
-    def test_an_unused_disk_has_its_size_and_a_disabled_action_gives_its_reason(self):
+    def test_an_unused_disk_of_a_container_has_its_size_and_is_attached_again(self):
         page = self.page
         on("hp2", "pct create 520 shared:vztmpl/busybox.tar --rootfs shared:0.016 --mp0 shared:0.016,mp=/old")
         self.addCleanup(on, "hp2", "pct destroy 520")
@@ -18,12 +18,18 @@ class Details(Case):
         page.menu("Actions for Mount point mp0", "Detach…")
         page.click("Detach")
         page.sees("Unused disk unused0 17 MiB on shared", within="main")
-        page.click("Actions for Unused disk unused0")
+        page.menu("Actions for Unused disk unused0", "Attach…")
+        page.fill("Path in the container", "/new")
         page.type(ENTER)
-        command = "pct set 520 --mp0 shared:520/vm-520-disk-1.raw,mp="
-        page.sees(f"only root on a node can attach it: {command}PATH")
-        on("hp2", f"{command}/new")
         page.sees("mp0 /new", within="main")
+        self.assertRegex(on("hp2", "pct config 520"), r"(?m)^mp0: shared:520/vm-520-disk-1.raw,.*mp=/new")
+
+    def test_a_disabled_action_gives_its_reason(self):
+        on("hp2", "qm create 521 --tpmstate0 shared:1")
+        self.addCleanup(on, "hp2", "qm destroy 521")
+        self.as_root("/guest/521/hardware")
+        self.page.menu("Add drive", "TPM…")
+        self.page.sees("The VM already has one.")
 
     def test_no_option_is_labelled_with_its_bare_key(self):
         page = self.page

@@ -5,7 +5,7 @@
 //! wrote, except a container's `lxc.*` lines, which may confine it. It may not add or change any of it.
 //!
 //! A VM can write anything to its disks, and the host kernel mounts a container's volumes. Therefore a session attaches only
-//! volumes that the VM owns, and never chooses an existing volume for a container.
+//! volumes that the VM owns, and for a container only those that its configuration has already, which root alone can add.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,7 +100,7 @@ pub fn check_entry(kind: GuestKind, vmid: Vmid, key: &str, value: &str) -> Resul
     }
     if Mount::is_key(key) && Mount::parse(key, value).is_ok_and(|mount| mount.volume().is_some()) {
         return denied(
-            "a web login cannot mount an existing volume, only a new one (STORAGE:GIB)".to_owned(),
+            "a web login cannot mount an existing volume, only a new one (STORAGE:GIB) or an unused one of this container".to_owned(),
         );
     }
     match volume_of(key, value).map_err(|reason| Denied::new(key, reason))? {
@@ -111,18 +111,17 @@ pub fn check_entry(kind: GuestKind, vmid: Vmid, key: &str, value: &str) -> Resul
     }
 }
 
-/// If an entry only changes the options of a mount point that has one of the container's own volumes: the same entry with a new
-/// volume, for [`check_entry`].
+/// If an entry only changes the options of a mount point that has one of the container's own volumes, or attaches such a volume
+/// that is unused: the same entry with a new volume, for [`check_entry`].
 #[must_use]
 pub fn without_kept_volume(vmid: Vmid, config: &VmConfig, key: &str, value: &str) -> Option<String> {
     let volume_in = |value: &str| Mount::parse(key, value).ok()?.volume().cloned();
     let volume = volume_in(value).filter(|volume| Mount::is_key(key) && volume.owner() == Some(vmid))?;
     let pending = config.pending();
-    [config.get(key), pending.get(key)]
-        .into_iter()
-        .flatten()
-        .filter_map(volume_in)
-        .find(|old| *old == volume)?;
+    let unused = config.values().filter(|(key, _)| is_unused(key));
+    let unused = unused.filter_map(|(key, line)| volume_of(key, line).ok().flatten());
+    let mounted = [config.get(key), pending.get(key)].into_iter().flatten().filter_map(volume_in);
+    mounted.chain(unused).find(|old| *old == volume)?;
     let mut options = Properties::parse(value, Some("volume")).ok()?;
     let id = options.take("volume")?;
     Some(options.print_after(format_args!("{}:1", id.split_once(':')?.0)))

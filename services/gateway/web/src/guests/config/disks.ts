@@ -10,7 +10,6 @@ import {
   type Config,
   driveKind,
   fileOf,
-  freeKey,
   isDrive,
   isMount,
   keysOf,
@@ -147,16 +146,13 @@ function kindOf(subject: Subject, key: string): Pick<Setting, "label"> & Partial
       key,
       what,
       isContainer(subject.guest)
-        ? "Its data stays as an unused disk, which only root on a node can attach again."
+        ? "Its data stays as an unused disk, which you can attach again."
         : "Its data stays as an unused disk. If the VM is running, unmount it first.",
       "Detach",
     );
   const [resize, move] = [resizeItem(subject, key), moveItem(subject, key)];
   if (stem(key) === "unused") {
-    const command = `pct set ${subject.guest.vmid} --${freeKey(subject.state, "mp")} ${volumeOf(key, value)},mp=PATH`;
-    const disabled =
-      isContainer(subject.guest) && `The host mounts this volume, so only root on a node can attach it: ${command}`;
-    const attach = { label: "Attach…", icon: "plus", disabled, run: () => attachUnused(subject, key) } as const;
+    const attach = { label: "Attach…", icon: "plus", run: () => attachUnused(subject, key) } as const;
     return { label: "Unused disk", menu: [attach, deleteItem(subject, key)] };
   }
   if (key === "rootfs") return { label: "Root disk", menu: [resize, move] };
@@ -221,14 +217,18 @@ function attachUnused(subject: Subject, key: string) {
   const volume = volumeOf(key, subject.state.next.get(key));
   const slot = vacantBootSlot(subject.state.next);
   const hint = slot && `On the bus of ${slot}, it takes the place of the detached boot disk.`;
+  const container = isContainer(subject.guest);
   openEditor(subject, {
     title: `Attach ${fileOf(volume)}`,
-    inputs: [{ ...BUS, hint }, ...diskInputs("scsi0", (values) => values.bus)],
-    defaults: { bus: slot ? stem(slot) : usualBus(subject.state.next), scsi0: volume },
+    inputs: container ? mountInputs("mp0") : [{ ...BUS, hint }, ...diskInputs("scsi0", (values) => values.bus)],
+    defaults: container
+      ? { mp0: `${volume},backup=1` }
+      : { bus: slot ? stem(slot) : usualBus(subject.state.next), scsi0: volume },
     finish(change, _, state) {
       // The name of a deleted volume is given to the next one.
       if (state.next.get(key) !== subject.state.next.get(key))
         throw new Error("This disk has been attached or deleted in the meantime.");
+      if (container) return added(subject, state, "mp", change.mp0 ?? "");
       return added(subject, state, change.bus ?? "", change.scsi0 ?? "", vacantBootSlot(state.next));
     },
   });

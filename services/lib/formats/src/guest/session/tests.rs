@@ -238,3 +238,14 @@ fn a_mount_point_keeps_only_the_own_volume_that_it_has() {
     assert_eq!(kept("mp1", "lvm:vm-101-disk-0,mp=/b"), None);
     assert_eq!(kept("mp2", "lvm:vm-100-disk-1,mp=/c"), None);
 }
+
+#[test]
+fn only_a_containers_own_unused_volume_is_attached() {
+    let text =
+        "unused0: lvm:vm-100-disk-1\nunused1: lvm:vm-101-disk-0\n\n[old]\nunused2: lvm:vm-100-disk-2\n";
+    let config = VmConfig::parse(text.as_bytes()).unwrap();
+    let attached = |volume| without_kept_volume(vmid(), &config, "mp3", &format!("lvm:{volume},mp=/c"));
+    assert_eq!(attached("vm-100-disk-1").as_deref(), Some("lvm:1,mp=/c"));
+    assert_eq!([attached("vm-101-disk-0"), attached("vm-100-disk-2")], [None, None]);
+    check_entry(GuestKind::Container, vmid(), "unused0", "lvm:vm-100-disk-2").unwrap_err();
+}
