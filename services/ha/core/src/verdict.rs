@@ -387,6 +387,9 @@ impl Situation<'_> {
         };
         let (id, target) = (job.id, &record.replica);
         let is_new = record.unprotected.is_some_and(|it| it.cause == Cause::Created);
+        let is_planned =
+            record.unprotected.is_some_and(|it| matches!(it.cause, Cause::Planned | Cause::Moved));
+        let is_locked = self.inventory.guest(vmid).is_some_and(|guest| guest.lock.is_some());
         let remedy = match record.state {
             _ if !self.nodes.contains(target) => format!("run 'ha-manager set {sid} --replica NODE'"),
             _ if record.is_diverged => format!(
@@ -399,15 +402,17 @@ impl Situation<'_> {
                 )
             }
             sync::State::Syncing => {
-                let origin = if is_new { Origin::Request } else { Origin::Guest };
+                let origin = if is_new || is_planned { Origin::Request } else { Origin::Guest };
                 return (origin, format!("wait for the copy; {details} shows its progress"));
             }
             sync::State::Stale if self.inventory.has_linked_disk(vmid) => {
-                let is_copying = self.inventory.guest(vmid).is_some_and(|guest| guest.lock.is_some());
                 let remedy = format!(
                     "wait until the linked clone is a full copy; 'pvesr log {id}' shows any obstacle"
                 );
-                return (if is_copying { Origin::Request } else { Origin::Guest }, remedy);
+                return (if is_locked { Origin::Request } else { Origin::Guest }, remedy);
+            }
+            sync::State::Stale if is_planned && is_locked => {
+                return (Origin::Request, "wait until the operation on the VM has ended".to_owned());
             }
             sync::State::Stale if is_new => {
                 format!("wait for the first copy to begin; {details} shows any obstacle")

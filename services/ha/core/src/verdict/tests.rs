@@ -197,6 +197,13 @@ fn a_replicated_guest_has_the_time_of_its_record_and_the_remedy_for_its_job() {
     lab.write("replication.cfg", job);
     lab.write(&path, &sync::Record::new("hp1", "hp2", 1, 50).print());
     assert_eq!(lab.shows("unprotected", "", "wait for the first copy").since, Some(50));
+    let new = sync::Record::new("hp1", "hp2", 1, 50);
+    lab.write(&path, &new.syncing().current().stale(sync::Cause::Planned, 50).print());
+    lab.shows("unprotected", "detached on request", "check hp2");
+    lab.write("nodes/hp1/qemu-server/100.conf", &format!("lock: migrate\n{LOCAL_DISK}"));
+    let verdict = lab.shows("unprotected", "detached on request", "wait until the operation");
+    assert_eq!(verdict.protection, Protection::Unprotected(Origin::Request));
+    lab.write(&path, &new.print());
     lab.members.remove("hp2");
     lab.shows("unprotected", "", "bring hp2 back");
     lab.write("replication.cfg", &format!("{job}\tdisable 1\n"));
