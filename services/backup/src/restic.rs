@@ -11,6 +11,9 @@ use crate::{Job, Result, gateway::Gateway, parallel::RUNTIME};
 /// How often the gateways and the job are checked.
 const TICK: Duration = Duration::from_millis(25);
 
+/// Runs a program that is killed when its parent ends.
+const TIED: [&str; 2] = ["setpriv", "--pdeathsig=KILL"];
+
 /// A command line of restic.
 pub(crate) struct Restic<'a> {
     pub(crate) program: Program,
@@ -20,10 +23,13 @@ pub(crate) struct Restic<'a> {
 impl<'a> Restic<'a> {
     /// `wrapper` precedes the program's name.
     pub(crate) fn new(gateway: &'a Gateway, wrapper: &[String], arguments: &[&str]) -> Self {
-        let mut program = match wrapper {
-            [] => Program::new("restic", "restic"),
-            [first, rest @ ..] => Program::new(first, "lxc").args(rest).arg("restic"),
-        };
+        // Without its gateway, an orphan would retry for minutes and keep a container's volumes mounted. A change of the
+        // user clears the signal, so it is set again after the wrapper.
+        let mut program = Program::new(TIED[0], "util-linux").args(&TIED[1..]);
+        if !wrapper.is_empty() {
+            program = program.args(wrapper).args(TIED);
+        }
+        program = program.arg("restic");
         let command = program.command().env_clear().envs(env::var_os("PATH").map(|path| ("PATH", path)));
         command.env("RESTIC_REPOSITORY", &gateway.address).env("RESTIC_PASSWORD", &gateway.password);
         // A wrapper's child must end with it, so the whole group is killed.

@@ -90,18 +90,20 @@ pub(crate) fn save(
 pub(crate) fn restore(storage: &Storage, restore: &RestoreTree) -> Result<()> {
     let contents = Contents::open(storage, &restore.backup)?;
     let gateway = show(&contents, contents.directory(ROOTFS)?)?;
-    // The wrapper's user may be unable to reach the directory by its path.
-    let mut restic = Restic::new(
-        &gateway,
-        &restore.wrapper,
-        &["restore", "--quiet", "--target=/proc/self/cwd/", "latest"],
-    )
-    .args(restore.excludes.iter().map(|pattern| format!("--exclude={pattern}")))
-    .rate("--limit-download", restore.rate);
-    if !restore.directory.is_dir() {
-        return Err(ErrorKind::Invalid.error(format!("{} is no directory", restore.directory.display())));
-    }
-    restic.program.command().current_dir(&restore.directory);
+    let directory = fs::canonicalize(&restore.directory).ok().filter(|directory| directory.is_dir());
+    let Some((parent, name)) = directory.as_ref().and_then(|it| it.parent().zip(it.file_name()?.to_str()))
+    else {
+        return Err(ErrorKind::Invalid.error(format!("cannot restore into {}", restore.directory.display())));
+    };
+    // The wrapper's user may be unable to follow the whole path. restic 0.17 and later reject a target that is a link.
+    let target = format!("--target=/proc/self/cwd/{name}");
+    // Without this option, which came with restic 0.15, the holes of a file take space.
+    let help = Restic::new(&gateway, &restore.wrapper, &["restore", "--help"]).output(storage.job())?.stdout;
+    let mut restic = Restic::new(&gateway, &restore.wrapper, &["restore", "--quiet", &target, "latest"])
+        .args(help.contains("--sparse").then(|| "--sparse".to_owned()))
+        .args(restore.excludes.iter().map(|pattern| format!("--exclude={pattern}")))
+        .rate("--limit-download", restore.rate);
+    restic.program.command().current_dir(parent);
     restic.run(storage.job(), &format!("restore the files from {}", contents.repository)).map(drop)
 }
 

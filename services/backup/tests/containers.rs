@@ -84,19 +84,19 @@ fn the_hosts_restic_backs_up_and_restores_files() {
 #[test]
 fn the_latest_restic_backs_up_and_restores_files() {
     if let Some(directory) = current("").filter(|_| has_programs()) {
-        exercise(&["env".into(), format!("PATH={}", directory.display())]);
+        exercise(&["env".into(), format!("PATH={}:/usr/bin", directory.display())]);
     }
 }
 
 #[test]
-fn restic_works_as_a_user_who_can_reach_neither_the_storage_nor_the_directory() {
+fn restic_works_as_a_user_who_can_reach_neither_the_storage_nor_the_stage_by_path() {
     if !has_programs() {
         return;
     }
     let site = Site::new();
-    let (root, copy) = (site.path("root[1]"), site.path("copy"));
+    let (root, copy) = (site.path("root[1]"), site.path("stage/copy"));
     for directory in [&root, &copy] {
-        fs::create_dir(directory).unwrap();
+        fs::create_dir_all(directory).unwrap();
         if chown(directory, Some(65_534), None).is_err() {
             return not_tested("only root can run restic as another user");
         }

@@ -47,8 +47,13 @@ impl Kdf {
     /// If the parameters are invalid or too expensive.
     pub fn derive(&self, password: &str) -> Result<Key, Fault> {
         let memory = u128::from(self.n) * u128::from(self.r);
-        if self.r > 256 || self.p > 256 || memory > MEMORY_MAX || memory * u128::from(self.p) > WORK_MAX {
-            return Err(Fault::invalid("its scrypt parameters are too large"));
+        if self.n < 2
+            || self.r > 256
+            || self.p > 256
+            || memory > MEMORY_MAX
+            || memory * u128::from(self.p) > WORK_MAX
+        {
+            return Err(Fault::invalid("its scrypt parameters are out of range"));
         }
         let salt = BASE64.decode(self.salt.as_bytes()).map_err(Fault::invalid)?;
         // The classic mode of yescrypt is scrypt.

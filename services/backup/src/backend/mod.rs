@@ -95,7 +95,7 @@ pub(crate) fn connect(target: &Target, job: &Job) -> Result<Arc<dyn Backend>> {
     Ok(match &target.place {
         Place::Directory(path) => Arc::new(Directory::new(path)),
         Place::Rest(url) => Arc::new(Rest::server(url, target, job)?),
-        Place::S3 { .. } | Place::Rclone(_) => Arc::new(Rest::rclone(target, job)?),
+        Place::S3 { .. } => Arc::new(Rest::rclone(target, job)?),
     })
 }
 

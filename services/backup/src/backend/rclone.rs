@@ -1,4 +1,4 @@
-//! An `rclone serve restic` of our own. It speaks HTTP/2 on its standard streams, so no other process can reach it, and it
+//! An `rclone serve restic` of our own, in front of S3. It speaks HTTP/2 on its standard streams, so no other process can reach it, and it
 //! ends with the worker.
 
 use std::{
@@ -76,7 +76,6 @@ impl Rclone {
                     ("AWS_EC2_METADATA_DISABLED", "true"),
                 ])
             }
-            (Place::Rclone(remote), _) => command.arg(remote),
             (place, _) => {
                 return Err(ErrorKind::Invalid.error(format!("{place} needs an access key and a secret key")));
             }
@@ -123,7 +122,7 @@ impl Rclone {
     }
 
     /// The last fault in the log after a mark. rclone responds with status 404 or 500 whatever the cause.
-    pub(super) fn fault_since(&self, mark: u64) -> Option<(ErrorKind, String)> {
+    pub(super) fn fault_since(&self, mark: u64, has_worked: bool) -> Option<(ErrorKind, String)> {
         let (end, has_ended) = (self.mark(), self.has_ended());
         let start = if has_ended { 0 } else { mark }.max(end.saturating_sub(TAIL_BYTES));
         let mut tail = vec![0; end.saturating_sub(start) as usize];
@@ -140,6 +139,11 @@ impl Rclone {
         let lower = message.to_lowercase();
         if lower.contains("directory not found") || lower.contains("object not found") {
             return None;
+        }
+        // rclone 1.60 logs only this type for any error response to a listing.
+        if message.contains("&s3err.RequestFailure") {
+            let kind = if has_worked { ErrorKind::Unreachable } else { ErrorKind::Denied };
+            return Some((kind, "the S3 server rejects the request".to_owned()));
         }
         let kind =
             FAULTS.iter().find(|(words, _)| lower.contains(words)).map_or(ErrorKind::Unreachable, |it| it.1);

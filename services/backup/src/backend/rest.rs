@@ -101,7 +101,7 @@ impl Rest {
         let (mut failed, mut pause) = (None, Duration::from_millis(100));
         loop {
             let has_worked = self.has_worked.load(Ordering::Relaxed);
-            let (kind, cause) = match self.attempt(call, if has_worked { TIMEOUT } else { FIRST_TIMEOUT }) {
+            let (kind, cause) = match self.attempt(call, has_worked) {
                 Ok(response) => {
                     self.has_worked.store(true, Ordering::Relaxed);
                     return Ok(response);
@@ -118,7 +118,8 @@ impl Rest {
         }
     }
 
-    fn attempt(&self, call: &Call, limit: Duration) -> Result<(HeaderMap, Bytes), (ErrorKind, String)> {
+    fn attempt(&self, call: &Call, has_worked: bool) -> Result<(HeaderMap, Bytes), (ErrorKind, String)> {
+        let limit = if has_worked { TIMEOUT } else { FIRST_TIMEOUT };
         let mut request = Request::builder().method(&call.method).uri(format!("{}/{}", self.base, call.path));
         request = request.header(header::ACCEPT, "application/vnd.x.restic.rest.v2");
         if call.method == Method::POST {
@@ -153,7 +154,9 @@ impl Rest {
             (Ok((_, body)), Span::Range { length, .. }) if body.len() as u64 != length => {
                 Err((ErrorKind::Damaged, "it is truncated".to_owned()))
             }
-            (Err(error), _) => Err(mark.and_then(|(rclone, mark)| rclone.fault_since(mark)).unwrap_or(error)),
+            (Err(error), _) => {
+                Err(mark.and_then(|(rclone, mark)| rclone.fault_since(mark, has_worked)).unwrap_or(error))
+            }
             (result, _) => result,
         }
     }

@@ -45,8 +45,6 @@ pub enum Place {
         /// The bucket and the path in it.
         path: String,
     },
-    /// `rclone:REMOTE:PATH`, without the prefix. The remote is defined in root's rclone.conf.
-    Rclone(String),
 }
 
 impl FromStr for Place {
@@ -57,8 +55,8 @@ impl FromStr for Place {
         // The message does not repeat the text, which may contain a password.
         parse(text).filter(|_| is_plain).ok_or_else(|| {
             ErrorKind::Invalid.error(
-                "invalid repository: expected /PATH, rest:https://HOST/PATH, s3:https://HOST/BUCKET/PATH or \
-                 rclone:REMOTE:PATH, without credentials",
+                "invalid repository: expected /PATH, rest:https://HOST/PATH or s3:https://HOST/BUCKET/PATH, \
+                 without credentials",
             )
         })
     }
@@ -69,10 +67,6 @@ fn parse(text: &str) -> Option<Place> {
         return Some(Place::Directory(text.into()));
     }
     let (kind, address) = text.trim_end_matches('/').split_once(':')?;
-    if kind == "rclone" {
-        // A remote with inline options could run a command.
-        return is_valid_name(address.split_once(':')?.0).then(|| Place::Rclone(address.to_owned()));
-    }
     let (scheme, rest) =
         address.split_once("://").filter(|(scheme, _)| ["http", "https"].contains(scheme))?;
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -93,7 +87,6 @@ impl fmt::Display for Place {
             Self::Directory(path) => write!(formatter, "{}", path.display()),
             Self::Rest(url) => write!(formatter, "rest:{url}"),
             Self::S3 { endpoint, path } => write!(formatter, "s3:{endpoint}/{path}"),
-            Self::Rclone(remote) => write!(formatter, "rclone:{remote}"),
         }
     }
 }
@@ -113,13 +106,13 @@ mod tests {
 
     #[test]
     fn a_place_is_printed_as_it_was_written() {
-        for text in ["/mnt/a b", "rest:https://[::1]:8000/a", "s3:http://host/bucket/a", "rclone:box:a/b"] {
+        for text in ["/mnt/a b", "rest:https://[::1]:8000/a", "s3:http://host/bucket/a"] {
             assert_eq!(text.parse::<Place>().unwrap().to_string(), text);
         }
     }
 
     #[test]
-    fn credentials_and_inline_remotes_are_rejected_without_being_repeated() {
+    fn credentials_and_other_back_ends_are_rejected_without_being_repeated() {
         for text in
             ["rest:https://me:hush@host/", "rclone::sftp,ssh=hush:", "s3:https://hush", "hush", "/a/../hush"]
         {
