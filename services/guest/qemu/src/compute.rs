@@ -89,10 +89,9 @@ pub(crate) async fn current(vm: &Vm) -> Result<Pluggable, String> {
 /// Lists the key of a `DEVICE_DELETED` event as unfinished. The guest may release a device after its removal was reverted, or
 /// unasked, and the VM must then get it back.
 pub fn note_deletion(vm: &Vm, event: &Value) {
-    let [id, path] = ["device", "path"].map(|name| event[name].as_str().unwrap_or_default());
-    // Only a CPU has a local APIC, and one from the command line has no ID.
+    let id = event["device"].as_str().unwrap_or_default();
     let key = match started_with(vm) {
-        Pluggable { cpus: Some(_), .. } if path.ends_with("/lapic") => "vcpus",
+        Pluggable { cpus: Some(_), .. } if id.starts_with("cpu") => "vcpus",
         Pluggable { memory: Some(_), .. } if id.starts_with("dimm") => "memory",
         _ => return,
     };
@@ -101,7 +100,7 @@ pub fn note_deletion(vm: &Vm, event: &Value) {
     }
 }
 
-/// The places for CPUs, in the order in which `-smp` fills them.
+/// The places for CPUs, in the order in which they are filled.
 async fn cpus(vm: &Vm) -> Result<Vec<Value>, String> {
     let mut all =
         execute(vm, "query-hotpluggable-cpus", Value::Null).await?.as_array().cloned().unwrap_or_default();

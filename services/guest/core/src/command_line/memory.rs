@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use quorate_formats::guest::{VmConfig, keys::KeyError, values};
 
-use super::{Line, Options, Pluggable, Vm, memory_mib};
+use super::{Line, Options, Pluggable, Vm, memory_mib, pluggable::add_cpus};
 
 /// The most NUMA nodes that QEMU supports.
 const NODES_MAX: u64 = 128;
@@ -68,14 +68,20 @@ pub(crate) fn topology(config: &VmConfig) -> Result<(u64, u64, u64), KeyError> {
     Ok((sockets, cores, online))
 }
 
-pub(super) fn add(vm: &Vm<'_>, pluggable: Pluggable, line: &mut Line) -> Result<Vec<HugePages>, KeyError> {
+pub(super) fn add(
+    vm: &Vm<'_>,
+    cpu: &str,
+    pluggable: Pluggable,
+    line: &mut Line,
+) -> Result<Vec<HugePages>, KeyError> {
     let config = vm.config;
     let (sockets, cores, online) = topology(config)?;
-    let (all, online) = (sockets * cores, pluggable.cpus.unwrap_or(online));
+    let (all, fixed) = (sockets * cores, if pluggable.cpus.is_some() { 1 } else { online });
     let mib = pluggable.memory.map_or(memory_mib(config), |slots| slots.base_mib);
     check_balloon(config)?;
     check_huge_pages(config)?;
-    line.add("cores", "-smp", format!("{online},sockets={sockets},cores={cores},maxcpus={all}"));
+    line.add("cores", "-smp", format!("{fixed},sockets={sockets},cores={cores},maxcpus={all}"));
+    add_cpus(cpu, pluggable.cpus.unwrap_or(0).min(all), cores, line);
     match pluggable.memory {
         Some(slots) => {
             line.add("memory", "-m", slots.option());

@@ -317,7 +317,7 @@ fn add_hardware(
     };
     line.add("cpu", "-cpu", &cpu);
     let pluggable = Pluggable::of(vm, &cpu)?;
-    let huge_pages = memory::add(vm, pluggable, line)?;
+    let huge_pages = memory::add(vm, &cpu, pluggable, line)?;
     pci::add_buses(vm, line);
     devices::add(vm, line);
     passthrough::add(vm, line)?;

@@ -1,6 +1,8 @@
 //! The CPUs and the memory of a VM whose `hotplug` lists `cpu` or `memory`. Source: QEMU's `docs/memory-hotplug.txt`.
 //!
-//! CPUs need no other command line: QEMU identifies a CPU by its place in the topology, whether `-smp` or a hot plug added it.
+//! `-smp` has only the first CPU, and the others are devices. QEMU gives virtio disks a queue for each CPU of `-smp`, so with a
+//! number that changes there, a migration target would have other disks.
+//!
 //! Memory is a fixed base and DIMMs of the sizes that Proxmox VE uses. A VM always has the first DIMMs of that sequence, so
 //! their addresses follow from their number.
 
@@ -168,6 +170,14 @@ impl fmt::Display for Pluggable {
     }
 }
 
+/// Adds the CPUs after the first. `cpu` is the value of `-cpu`, whose flags apply to them too.
+pub(super) fn add_cpus(cpu: &str, count: u64, cores: u64, line: &mut Line) {
+    for index in 1..count {
+        let place = format!("socket-id={},core-id={},thread-id=0", index / cores, index % cores);
+        line.device("vcpus", format!("{}-x86_64-cpu,id=cpu{},{place}", super::first_option(cpu), index + 1));
+    }
+}
+
 /// The width of the physical addresses that both the guest's CPU and, under KVM, the host's can use.
 fn address_bits(vm: &Vm<'_>, cpu: &str) -> u32 {
     let host = vm.context.host.address_bits.filter(|_| vm.uses_kvm());
@@ -229,7 +239,8 @@ mod tests {
     fn memory_above_the_base_is_dimms_that_alternate_between_the_nodes() {
         let line = line(PLUGS);
         for part in [
-            "-smp 3,sockets=2,cores=2,maxcpus=4 -m size=1024M,slots=160,maxmem=524288M",
+            "-smp 1,sockets=2,cores=2,maxcpus=4 -device kvm64-x86_64-cpu,id=cpu2,socket-id=0,core-id=1,thread-id=0",
+            "id=cpu3,socket-id=1,core-id=0,thread-id=0 -m size=1024M,slots=160,maxmem=524288M",
             "id=ram-node1,size=512M",
             "memory-backend-ram,id=mem-dimm0,size=512M -device pc-dimm,id=dimm0,memdev=mem-dimm0,slot=0,node=0",
             "pc-dimm,id=dimm1,memdev=mem-dimm1,slot=1,node=1",
@@ -242,7 +253,7 @@ mod tests {
     #[test]
     fn a_resumed_vm_has_the_cpus_and_dimms_that_it_ran_with() {
         let line = resumed_line(PLUGS, "running-hotplug: cpus=4,base=1024,max=131072,dimms=3\n");
-        assert!(line.contains("-smp 4,") && line.contains("maxmem=131072M") && line.contains("id=dimm2"));
+        assert!(line.contains("id=cpu4,") && line.contains("maxmem=131072M") && line.contains("id=dimm2"));
         // Release 0.2.1 ignored both features.
         let line = resumed_line(PLUGS, "");
         assert!(line.contains("-smp 3,sockets=2,cores=2,maxcpus=4 -m 2048 ") && !line.contains("dimm"));
