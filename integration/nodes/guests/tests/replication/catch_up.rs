@@ -3,12 +3,13 @@
 use std::{fs, os::unix::fs::FileExt as _};
 
 use cluster_tests::{Lab, scenarios, wait};
-use guest_tests::{has_qemu, qm_line, run_ok, status};
+use guest_tests::{has_qemu, qm_line, qmp, run_ok, status};
 use playground::Node;
 use quorate_formats::replication::sync::State;
+use serde_json::json;
 
 use super::{
-    copies::{BLOCK, assert_block, assert_protected, destroy, volume},
+    copies::{BLOCK, assert_block, assert_protected, destroy, path, raw_content, volume},
     fixture::{assert_has_acknowledged, create, create_vm, disk, export_pid, record, wait_for, writes},
 };
 
@@ -48,6 +49,7 @@ async fn a_stopped_vm_is_protected_without_a_start() {
             Lab::cluster(3),
             [
                 the_first_copy_and_a_missed_write_need_no_start,
+                a_qcow2_image_is_copied_as_its_guest_sees_it,
                 a_start_does_not_wait_for_the_copy,
                 offline_writes_during_the_copy_reach_the_replica,
                 a_migration_interrupts_the_copy,
@@ -85,10 +87,27 @@ async fn the_first_copy_and_a_missed_write_need_no_start(lab: &Lab) {
     destroy(second, "100").await;
 }
 
+async fn a_qcow2_image_is_copied_as_its_guest_sees_it(lab: &Lab) {
+    let (first, second) = (lab.node(1), lab.node(2));
+    qm_line(first, "create 105 --memory 16 --kvm 0 --virtio0 local:0.04,format=qcow2").await;
+    let image = volume(first, "105", "virtio0").await;
+    let mut write = tokio::process::Command::new("qemu-io");
+    write.args(["-f", "qcow2", "-c", "write -q -P 5 17000k 3M"]).arg(path(first, &image));
+    assert!(write.status().await.expect("qemu-io is there").success());
+
+    pvesr(first, "create-local-job 105-0 hp2 --mode sync").await;
+    wait_for(first, "105", State::Current).await;
+    let copy = raw_content(second, &image).await;
+    assert!(copy[17_000 << 10] == 5 && copy == raw_content(first, &image).await);
+    destroy(first, "105").await;
+}
+
 async fn a_start_does_not_wait_for_the_copy(lab: &Lab) {
     begin_slowly(lab, "101").await;
     qm_line(lab.node(1), "start 101").await;
     writes(lab.node(1), "101").await;
+    let threads = qmp(lab.node(1), "101", "query-iothreads", json!({})).await;
+    assert_eq!(threads[0]["id"], "iothread-virtio0", "the main loop does not encrypt its writes");
     assert_ne!(record(lab.node(1), "101").await.state, State::Current);
     finish(lab.node(1), lab.node(2), "101", 1).await;
 }

@@ -79,7 +79,9 @@ impl Reader {
         }
         let length = (block.end - block.start) as usize;
         let padded = length.next_multiple_of(ALIGNMENT);
-        self.buffer.resize(self.buffer.len().max(padded + ALIGNMENT), 0);
+        if self.buffer.len() < padded + ALIGNMENT {
+            self.buffer = vec![0; padded + ALIGNMENT];
+        }
         let start = self.buffer.as_ptr().align_offset(ALIGNMENT);
         let buffer = &mut self.buffer[start..start + padded];
         match &mut self.source {
