@@ -4,6 +4,7 @@
 //! [`seeds`] takes from recorded packets. A check panics, and nothing else: libFuzzer keeps the input that made it.
 //! How to run them: `README.md`.
 
+pub mod backup;
 pub mod config_replica;
 pub mod config_store;
 pub mod corosync_conf;
@@ -36,7 +37,7 @@ pub mod token;
 pub type Check = fn(&[u8]);
 
 /// All targets by name.
-pub const TARGETS: [(&str, Check); 16] = [
+pub const TARGETS: [(&str, Check); 17] = [
     ("totem", totem::check),
     ("totempg", totempg::check),
     ("sync", sync::check),
@@ -53,6 +54,7 @@ pub const TARGETS: [(&str, Check); 16] = [
     ("config_replica", config_replica::check),
     ("corosync_conf", corosync_conf::check),
     ("join_token", join_token::check),
+    ("backup", backup::check),
 ];
 
 // `token.rs` calls `quorate_daemon::clock`. The rest of that crate would add gRPC to the instrumented build.

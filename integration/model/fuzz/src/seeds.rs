@@ -75,6 +75,9 @@ pub fn all() -> BTreeMap<&'static str, Vec<Vec<u8>>> {
         b"AB:CD:EF:01:23:45:67:89:AB:CD:EF:01:23:45:67:89:AB:CD:EF:01:23:45:67:89:AB:CD:EF:01:23:45:67:89"
             .to_vec(),
     );
+    for seed in crate::backup::seeds() {
+        put("backup", seed);
+    }
     for seed in store_messages() {
         put("config_store", seed);
     }
