@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use clap::{Arg, ArgMatches, Command};
 use quorate_daemon::client::DaemonChannel;
-use quorate_formats::settings::{self, STORAGE, Support, Values};
+use quorate_formats::{
+    settings::{self, STORAGE, Support, Values},
+    storage::restic::ACCESS_SECRET,
+};
 use quorate_proto::guest::v1::{
     AddStorageRequest, ConfigEntry, GetStorageConfigRequest, RemoveStorageRequest, StorageDefinition,
     UpdateStorageRequest, storage_config_service_client::StorageConfigServiceClient,
@@ -19,13 +22,15 @@ use crate::{
 
 const PASSWORD: &str = "password";
 const KEYRING: &str = "keyring";
+/// The options that name a file with a secret, each with the key of that secret.
+const SECRET_FILES: [(&str, &str); 2] = [("password-file", PASSWORD), ("access-secret-file", ACCESS_SECRET)];
 
 /// Define a storage.
 ///
 /// It is activated on this node at once, and not added if that fails. With --disable, or --nodes without this node, it is not tried.
 #[derive(Debug, clap::Args)]
 pub(super) struct AddArgs {
-    /// Storage type: dir, nfs, cifs, lvm, lvmthin, zfspool or rbd
+    /// Storage type: dir, nfs, cifs, lvm, lvmthin, zfspool, rbd or restic
     #[arg(value_name = "TYPE")]
     kind: String,
     /// Storage ID
@@ -56,7 +61,7 @@ pub(super) struct RemoveArgs {
     storage: String,
 }
 
-/// One option for each key of `storage.cfg`, from the support table, and the two secrets.
+/// One option for each key of `storage.cfg`, from the support table, and for the secrets.
 #[derive(Debug)]
 struct Settings(Vec<ConfigEntry>);
 
@@ -97,10 +102,17 @@ impl clap::Args for Settings {
                 _ => option,
             }
         });
+        let file = |index: usize| option(SECRET_FILES[index].0).value_name("FILE");
         let password = option(PASSWORD).num_args(0..=1).default_missing_value("");
         command
             .args(of_table)
-            .arg(password.help("cifs: the password; without a value, it is read from the terminal"))
+            .arg(password.help("cifs, restic: the password; without a value, it is read from the terminal"))
+            .arg(file(0).conflicts_with(PASSWORD).help("cifs, restic: a file with the password"))
+            .arg(
+                file(1).help(
+                    "restic: a file with the password of the REST server's user, or the secret key for S3",
+                ),
+            )
             .arg(option(KEYRING).value_name("FILE").help("rbd: a file with the user's keyring"))
     }
 
@@ -114,7 +126,8 @@ impl clap::FromArgMatches for Settings {
         let given = |key: &str| {
             Some(ConfigEntry { key: key.to_owned(), value: matches.get_one::<String>(key)?.clone() })
         };
-        Ok(Self(keys().into_keys().chain([PASSWORD, KEYRING]).filter_map(given).collect()))
+        let secrets = [PASSWORD, KEYRING].into_iter().chain(SECRET_FILES.map(|(option, _)| option));
+        Ok(Self(keys().into_keys().chain(secrets).filter_map(given).collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -124,11 +137,19 @@ impl clap::FromArgMatches for Settings {
 }
 
 impl Settings {
-    /// The settings, with the keyring read from its file and a missing password from the terminal.
+    /// The settings, with the secrets read from their files and a missing password from the terminal.
     fn resolve(mut self) -> Result<Vec<ConfigEntry>, Error> {
         for ConfigEntry { key, value } in &mut self.0 {
             if key == KEYRING {
                 *value = std::fs::read_to_string(&*value).map_err(Error::unreadable(value.clone()))?;
+            } else if let Some((_, secret)) = SECRET_FILES.iter().find(|(option, _)| key == option) {
+                let text = std::fs::read_to_string(&*value).map_err(Error::unreadable(value.clone()))?;
+                // restic reads its own password file in the same way.
+                let line = text.trim_start_matches('\u{feff}').trim();
+                if line.is_empty() {
+                    return Err(Error::invalid(format!("--{key}: the file '{}' is empty", printable(value))));
+                }
+                (*key, *value) = ((*secret).to_owned(), line.to_owned());
             } else if key == PASSWORD && value.is_empty() {
                 *value = rpassword::prompt_password("Password: ").map_err(|error| {
                     Error::invalid(format!("--password requires a value or a terminal: {error}"))

@@ -4,11 +4,11 @@ use std::{io, path::PathBuf};
 
 use guestd_qemu::qmp::QmpError;
 use guestd_registry::error::{Class, KeyError};
-use guestd_volumes::block::nbd::NbdError;
 use quorate_formats::guest::config::ConfigError;
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
+pub(crate) use guestd_backup::CopyError;
 pub(crate) use guestd_registry::error::{
     ContainerError, Error as RegistryError, HostError, VmError, VolumeError,
 };
@@ -193,35 +193,6 @@ pub(crate) enum Error {
         /// The cause and the remedy.
         reason: String,
     },
-}
-
-/// Why a backup, restore or clone of disks failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum CopyError {
-    /// The task was cancelled.
-    #[error("the task was cancelled")]
-    Cancelled,
-    /// A disk cannot be read or written.
-    #[error("{0}")]
-    Disk(String, #[source] NbdError),
-    /// The archive cannot be written or read.
-    #[error("archive I/O failed")]
-    Archive(#[source] io::Error),
-    /// The input is not a valid archive.
-    #[error(transparent)]
-    Damaged(#[from] guest_core::archive::ArchiveError),
-}
-
-impl CopyError {
-    /// Whether the storage is out of space.
-    pub(crate) fn is_full(&self) -> bool {
-        const NO_SPACE: i32 = nix::libc::ENOSPC;
-        match self {
-            Self::Archive(error) => error.kind() == io::ErrorKind::StorageFull,
-            Self::Disk(_, NbdError::Failed(errno)) => *errno == NO_SPACE,
-            _ => false,
-        }
-    }
 }
 
 impl Error {

@@ -52,6 +52,7 @@ mod pvesr;
 mod rbd;
 mod refused_moves;
 mod replication;
+mod restic;
 mod rolling_update;
 mod scale;
 mod sessions;

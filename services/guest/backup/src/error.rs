@@ -25,6 +25,14 @@ pub enum CopyError {
 }
 
 impl CopyError {
+    /// Whether a guest's disk has failed, and not the backup.
+    pub fn is_of_disk(&self) -> bool {
+        match self {
+            Self::Repository(error) => error.kind == quorate_backup::ErrorKind::Disk,
+            error => matches!(error, Self::Disk(..)),
+        }
+    }
+
     /// Whether the storage is out of space.
     pub fn is_full(&self) -> bool {
         const NO_SPACE: i32 = nix::libc::ENOSPC;

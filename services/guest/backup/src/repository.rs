@@ -45,7 +45,8 @@ pub const DEVICE_PREFIX: &str = "drive-";
 pub struct Link {
     target: Target,
     progress: ProgressSink,
-    abandoned: CancellationToken,
+    /// Cancelling it ends the transfer.
+    pub abandoned: CancellationToken,
 }
 
 /// A backup that is about to be written.

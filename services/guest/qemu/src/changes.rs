@@ -26,7 +26,7 @@ pub(crate) const COPY_NODE: &str = "kept-changes-";
 /// The name of such a copy.
 const COPY: &str = "changes";
 /// How long the last reading may delay the end of a VM.
-const LAST_TIMEOUT: Duration = Duration::from_secs(3);
+const LAST_TIMEOUT: Duration = Duration::from_secs(5);
 /// After these events, the guest may have written again.
 const RESUMING_EVENTS: [&str; 3] = ["RESUME", "WAKEUP", "RESET"];
 

@@ -8,9 +8,10 @@ use quorate_formats::guest::{
     VmConfig, VolumeId, advice::EFI_TYPE_OBSOLETE, keys::KeyError, runtime::RuntimeFiles, state_disk::EFI,
     volume::Format,
 };
+use quorate_program::Program;
 use serde_json::json;
 
-use crate::{error::Error, vm::Vm};
+use crate::{error::Error, launch::START_TIMEOUT, vm::Vm};
 
 /// Fails if a file of OVMF is missing.
 pub fn check_installed(file: &Path) -> Result<(), String> {
@@ -44,6 +45,15 @@ pub(crate) async fn remove_slice(vm: &Vm) -> Result<(), Error> {
     let direct = json!({ "path": FLASH_DEVICE, "property": "drive", "value": format!("drive-{EFI}") });
     vm.execute("qom-set", direct).await?;
     vm.execute("blockdev-del", json!({ "node-name": SLICE_NODE })).await.map(drop)
+}
+
+/// Copies a running VM's qcow2 image to a raw file, without touching its block nodes. The pause flushes the image's tables.
+pub async fn copy_qcow2(vm: &Vm, image: &Path, to: &Path) -> Result<(), Error> {
+    let convert = Program::new("qemu-img", "qemu-utils").args(["convert", "-U", "-f", "qcow2", "-O", "raw"]);
+    let convert = convert.args([image, to]).deadline(START_TIMEOUT);
+    let failed =
+        |cause: String| Error::Qemu { vmid: vm.vmid.get(), reason: format!("cannot copy {EFI}: {cause}") };
+    vm.while_paused(async { convert.run().await.map(drop).map_err(|error| failed(error.into())) }).await
 }
 
 /// Writes the template into a new volume of at least its size.

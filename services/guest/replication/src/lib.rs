@@ -49,7 +49,7 @@ pub mod guard {
             ops::{
                 guard::{
                     before_move, before_write, check_borrowed, check_monitor, check_overwrite,
-                    check_rollback, is_copied, reject,
+                    check_rollback, is_copied, is_graph_command, reject,
                 },
                 resize::grow_copies,
             },

@@ -327,6 +327,10 @@ impl GuestService for Service {
         let vm = self.running_vm(vmid, Intent::Observe, Caller::USER).await?;
         if let Some(command) = &request.command {
             guestd_replication::guard::check_monitor(&self.guests, vmid, command).await?;
+            // Such a command can change a disk behind its bitmap.
+            if guestd_replication::guard::is_graph_command(command) {
+                self.guests.backup_changes.forget(vmid).await;
+            }
         }
         let output = match request.command {
             Some(Command::Human(line)) => monitor::human_monitor(&vm, &line).await.map_err(Error::from)?,

@@ -17,6 +17,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use guestd_backup::changes::Tracker;
 use guestd_fencing::Fencing;
 use guestd_registry::{Registry, engine};
 use guestd_replication::Replication;
@@ -39,6 +40,8 @@ pub(crate) struct Guests {
     pub(crate) replication: Arc<Replication>,
     /// The files on storages that are no volumes, with their uploads and downloads.
     pub(crate) contents: Arc<Contents>,
+    /// The blocks that each VM has changed since its last backup.
+    pub(crate) backup_changes: Tracker,
     /// The last samples of usage, and their history.
     pub(crate) usage: Arc<Usage>,
     pub(crate) onboot: Onboot,
@@ -55,6 +58,7 @@ impl Guests {
         Arc::new_cyclic(|this: &Weak<Self>| Self {
             replication: Replication::new(daemon, registry.clone(), fencing.clone(), this.clone()),
             contents: Contents::new(registry.volumes.clone()),
+            backup_changes: Tracker::new(registry.clone()),
             usage: Arc::new(Usage::new(daemon)),
             onboot: Onboot::new(&registry.run_dir()),
             hold: Hold::new(daemon),

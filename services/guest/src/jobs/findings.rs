@@ -162,7 +162,10 @@ pub(super) fn covers(
 fn of_storage(id: &str, name: &str, selected: &[Guest<'_>], storages: &StorageConfig) -> Option<Finding> {
     let (fault, remedy) = match storages.get(name) {
         None => ("does not exist".to_owned(), "add it with 'pvesm add'".to_owned()),
-        Some(entry) if !entry.kind().is_supported() || !entry.capabilities().has_files => {
+        Some(entry)
+            if !entry.kind().is_supported()
+                || !entry.capabilities().has_files && !entry.content().contains(&"backup") =>
+        {
             ("cannot hold backups".to_owned(), "replace it with a directory or a share".to_owned())
         }
         Some(entry) if !entry.content().contains(&"backup") => {

@@ -36,13 +36,14 @@ function validate(values: Values) {
   const uses = (key: string) => inputsOf(values.type).some((input) => input.key === key);
   const absolute = (key: "path" | "export") =>
     uses(key) && !values[key].trim().startsWith("/") && "Enter a path that starts with /.";
+  const secret = values.type === "restic" ? "access-secret" : "password";
   return {
     name:
       !/^[a-z][\w.-]{0,99}$/i.test(values.name.trim()) &&
       'Enter a letter, then up to 99 letters, digits, "-", "_" or ".".',
     path: absolute("path"),
     export: absolute("export"),
-    username: uses("password") && values.password && !values.username.trim() && "A password needs a user name.",
+    username: uses(secret) && values[secret] && !values.username.trim() && "A password needs a user name.",
     content: contentOf(values).length === 0 && "Select at least one content type.",
   };
 }

@@ -3,7 +3,7 @@ import { sentence } from "../api/errors.js";
 import { nodes } from "../state/resources.js";
 import { CheckField, ChecksField, FieldRow, type FormState, TextArea, TextField, toast } from "../ui/index.js";
 import { CONTENT } from "./space.js";
-import { BLANK, type HostValues, holds, type Input } from "./types.js";
+import { BLANK, type HostValues, holds, type Input, isPassword } from "./types.js";
 
 interface Props<V> {
   form: FormState<V>;
@@ -29,7 +29,7 @@ export function HostFields<V extends HostValues>({
     label,
     hint,
     required,
-    placeholder: exists && (key === "password" || key === "keyring") ? "Unchanged" : placeholder,
+    placeholder: exists && (isPassword(key) || key === "keyring") ? "Unchanged" : placeholder,
   });
   const lines = inputs.filter(({ key }) => BLANK[key] === "" && key !== "keyring");
   const checks = inputs.filter(({ key }) => BLANK[key] === false);
@@ -39,7 +39,7 @@ export function HostFields<V extends HostValues>({
       {lines.length > 0 && (
         <FieldRow>
           {lines.map((one) => (
-            <TextField key={one.key} {...props(one)} type={one.key === "password" ? "password" : "text"} />
+            <TextField key={one.key} {...props(one)} type={isPassword(one.key) ? "password" : "text"} />
           ))}
         </FieldRow>
       )}

@@ -25,7 +25,7 @@ import {
 } from "../ui/index.js";
 import { ContentField, HostFields, NodesField, report, WHY_ROOT } from "./fields.js";
 import { CONTENT } from "./space.js";
-import { BLANK, FIXED, type HostValues, hasFiles, printed, settingIn, TYPES } from "./types.js";
+import { BLANK, type HostValues, hasFiles, isFixed, printed, settingIn, TYPES } from "./types.js";
 import { StorageUsers } from "./users.js";
 
 const PERIODS = ["last", "hourly", "daily", "weekly", "monthly", "yearly"] as const;
@@ -81,7 +81,7 @@ function valuesOf(definition: StorageDefinition) {
 
 function Settings({ definition, close }: { definition: StorageDefinition; close: () => void }) {
   const { name, type } = definition;
-  const inputs = (TYPES[type]?.inputs ?? []).filter(({ key }) => !FIXED.includes(key));
+  const inputs = (TYPES[type]?.inputs ?? []).filter(({ key }) => !isFixed(type, key));
   const initial = valuesOf(definition);
   /** The changes that need the root password. */
   const reserved = (values: typeof initial): Record<string, string> => ({
@@ -205,7 +205,8 @@ function removeStorage(name: string): void {
       <>
         <p>
           Its data stays, but guests and backup jobs can no longer use it on any node. Its stored password or keyring is
-          deleted, and adding it again takes a host's root password.
+          deleted, and adding it again takes a host's root password. Encrypted backups cannot be read without their
+          password.
         </p>
         <StorageUsers name={name} />
       </>

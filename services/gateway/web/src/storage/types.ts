@@ -20,6 +20,8 @@ export const BLANK = {
   namespace: "",
   "data-pool": "",
   keyring: "",
+  repository: "",
+  "access-secret": "",
   shared: false,
   is_mountpoint: false,
   saferemove: false,
@@ -97,6 +99,28 @@ export const TYPES: Record<string, StorageType> = {
       { key: "krbd", label: "Use the kernel's driver for VMs", advanced: true },
     ],
   },
+  restic: {
+    label: "restic (backups)",
+    hint: "Encrypted, incremental backups. Every node needs the package restic, and for S3 also rclone.",
+    inputs: [
+      {
+        key: "repository",
+        label: "Repository",
+        placeholder: "rest:https://backup.example.com/cluster",
+        hint: "/DIRECTORY, rest:URL or s3:URL/BUCKET.",
+        required: true,
+      },
+      {
+        key: "password",
+        label: "Encryption password",
+        hint: "Keep a copy outside the cluster. No backup can be read without it.",
+        required: true,
+      },
+      { key: "username", label: "User name or access key" },
+      { key: "access-secret", label: "User's password or secret key" },
+      { key: "shared", label: "Shared directory", hint: "Every node has the same files at this path.", advanced: true },
+    ],
+  },
   cephfs: { label: "CephFS", hint: MOUNTED, inputs: [PATH] },
   glusterfs: { label: "GlusterFS", hint: MOUNTED, inputs: [PATH] },
   dir: { label: "Directory", hint: "Files in a directory of each node.", inputs: DIRECTORY },
@@ -127,19 +151,26 @@ export const TYPES: Record<string, StorageType> = {
 };
 
 /** The settings that locate the data, which cannot change later. */
-export const FIXED = ["path", "server", "export", "share", "subdir", "vgname", "thinpool", "pool", "namespace"];
+export const FIXED = "path server export share subdir vgname thinpool pool namespace repository".split(" ");
+
+/** Whether a setting cannot change later. restic's password decrypts the existing backups. */
+export const isFixed = (type: string, key: string) => FIXED.includes(key) || (type === "restic" && key === "password");
+
+/** Whether a setting is typed like a password. */
+export const isPassword = (key: string) => key === "password" || key === "access-secret";
 
 /** Whether a type also holds files, and not only guests' volumes. */
-export const hasFiles = (type: string) => !["lvm", "lvmthin", "zfspool", "rbd"].includes(type);
+export const hasFiles = (type: string) => !["lvm", "lvmthin", "zfspool", "rbd", "restic"].includes(type);
 
 /** Whether a type can hold a type of content. */
-export const holds = (type: string, content: string) => hasFiles(type) || content === "images" || content === "rootdir";
+export const holds = (type: string, content: string) =>
+  type === "restic" ? content === "backup" : hasFiles(type) || content === "images" || content === "rootdir";
 
 /** The value of a setting for the API; empty if it is unset. */
 export function printed(key: keyof HostValues, values: HostValues): string {
   const value = values[key];
   if (typeof value === "boolean") return value ? "1" : "";
-  if (key === "password") return value;
+  if (isPassword(key)) return value;
   // Ceph ignores a last line without a line break.
   return key === "keyring" && value.trim() ? `${value.trim()}\n` : value.trim();
 }

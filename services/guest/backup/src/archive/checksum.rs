@@ -58,6 +58,7 @@ impl Verifier {
         }
     }
 
+    /// Adds the next bytes of the archive.
     pub fn update(&mut self, data: &[u8]) {
         self.actual.update(data);
     }

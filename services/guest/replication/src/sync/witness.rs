@@ -4,15 +4,11 @@
 //! last writer has exited, and removed before the next one can write, both under the export lock. Without a witness that still
 //! holds, the copies are compared.
 
-use std::{
-    collections::BTreeMap,
-    fs, io,
-    os::unix::fs::{FileTypeExt as _, MetadataExt as _},
-    path::{Path, PathBuf},
-};
+use std::collections::BTreeMap;
 
 use guestd_qemu::vm::Vm;
 use guestd_registry::Registry;
+use guestd_volumes::witness::Reading;
 use quorate_client::Priority;
 use quorate_formats::guest::{
     VolumeId,
@@ -30,8 +26,6 @@ use crate::{
 };
 
 const FILE: &str = "witness.json";
-/// The positions of the written and the discarded sectors in a device's `stat`. Source: Linux, Documentation/block/stat.rst.
-const SECTOR_FIELDS: [usize; 2] = [6, 13];
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Witness {
@@ -42,16 +36,6 @@ struct Witness {
     revisions: BTreeMap<String, (u64, u64)>,
 }
 
-/// What the kernel reports of a file or a device.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Reading {
-    path: PathBuf,
-    /// What `changes` refers to: an inode, or one activation of a device.
-    instance: String,
-    /// Differs after each write.
-    changes: String,
-}
-
 /// Whether a volume has changed since its last writer exited, ordered from the best case to the worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Verdict {
@@ -60,38 +44,11 @@ enum Verdict {
     Written,
 }
 
-impl Reading {
-    fn of(path: &Path) -> io::Result<Self> {
-        let metadata = fs::metadata(path)?;
-        let (instance, changes) = if metadata.file_type().is_block_device() {
-            let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
-            let read = |name| fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{name}"));
-            let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-            let sectors = changed_sectors(&read("stat")?, &read("queue/iostats")?);
-            let sectors = sectors.ok_or_else(|| io::Error::other("the kernel does not count its writes"))?;
-            (format!("{}/{}", boot.trim(), read("diskseq")?.trim()), sectors)
-        } else {
-            let born =
-                metadata.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-            // The ctime is used because no program can set it, unlike the time of modification.
-            let changes = format!("{}.{:09}/{}", metadata.ctime(), metadata.ctime_nsec(), metadata.len());
-            (format!("{}-{}", metadata.ino(), born.unwrap_or_default().as_nanos()), changes)
-        };
-        Ok(Self { path: path.to_owned(), instance, changes })
-    }
-
-    /// Like [`Self::of`], after a flush: cached writes would be counted later, and a power failure would revert the time.
-    fn settled(path: &Path) -> io::Result<Self> {
-        fs::File::open(path)?.sync_all()?;
-        Self::of(path)
-    }
-
-    fn judge(&self) -> Verdict {
-        match Self::of(&self.path) {
-            Ok(now) if now == *self => Verdict::Unchanged,
-            Ok(now) if now.instance == self.instance => Verdict::Written,
-            _ => Verdict::Unknown,
-        }
+fn judge(then: &Reading) -> Verdict {
+    match Reading::of(&then.path) {
+        Ok(now) if now == *then => Verdict::Unchanged,
+        Ok(now) if now.instance == then.instance => Verdict::Written,
+        _ => Verdict::Unknown,
     }
 }
 
@@ -104,14 +61,6 @@ fn judge_revision(then: Option<Revision>, now: Option<Revision>) -> Verdict {
     }
 }
 
-/// `None` if the kernel keeps no statistics of the device. Some drivers count although `iostats` is off.
-fn changed_sectors(stat: &str, iostats: &str) -> Option<String> {
-    let fields: Vec<&str> = stat.split_whitespace().collect();
-    let [written, discarded] = SECTOR_FIELDS.map(|index| fields.get(index));
-    let is_counting = iostats.trim() != "0" || written.is_some_and(|sectors| *sectors != "0");
-    is_counting.then_some(format!("{}/{}", written?, discarded?))
-}
-
 /// Records the witness of these volumes. A failure is only logged, because it merely costs a comparison.
 async fn take(registry: &Registry, vmid: Vmid, ids: Vec<String>) {
     let taken = async {
@@ -120,20 +69,9 @@ async fn take(registry: &Registry, vmid: Vmid, ids: Vec<String>) {
         }
         let (mut volumes, mut revisions) = (BTreeMap::new(), BTreeMap::new());
         for id in ids {
-            let volume: VolumeId = id.parse()?;
-            let path = registry.storages.with_plugin(&volume, |plugin, volume| plugin.locate(volume)).await?;
-            let storage = registry.storages.storage(volume.storage()).await?;
-            volumes.insert(
-                id.clone(),
-                storage.io_as(move || Reading::settled(&path).map_err(Error::file(&path))).await?,
-            );
-            let settled = registry.storages.with_plugin(&volume, |plugin, volume| {
-                plugin.datasets().map(|datasets| datasets.settle(volume)).transpose()?;
-                plugin.revision(volume)
-            });
-            if let Some(revision) = settled.await? {
-                revisions.insert(id, (revision.snapshot, revision.written_bytes));
-            }
+            let witness = registry.storages.witness(&id.parse()?).await?;
+            revisions.extend(witness.revision.map(|revision| (id.clone(), revision)));
+            volumes.insert(id, witness.reading);
         }
         local::write(registry, vmid, FILE, &Witness { volumes, revisions }).await
     };
@@ -201,7 +139,7 @@ async fn examine(registry: &Registry, vmid: Vmid) -> (Verdict, Vec<String>) {
                 registry.storages.with_plugin(&volume, |plugin, volume| plugin.revision(volume)).await?;
             let by_revision = judge_revision(then, now);
             let storage = registry.storages.storage(volume.storage()).await?;
-            storage.io_as(move || Ok::<_, Error>(reading.judge().max(by_revision))).await
+            storage.io_as(move || Ok::<_, Error>(judge(&reading).max(by_revision))).await
         };
         verdict = verdict.max(judged.await.unwrap_or(Verdict::Unknown));
     }
@@ -255,7 +193,7 @@ pub(super) async fn keep<T, E: From<Error>>(
 
 #[cfg(test)]
 mod tests {
-    use std::{os::unix::fs::FileExt as _, time::Duration};
+    use std::{fs, os::unix::fs::FileExt as _, time::Duration};
 
     use quorate_state::Format;
 
@@ -270,25 +208,17 @@ mod tests {
         #[expect(clippy::disallowed_methods, reason = "the kernel's clock for files advances in ticks")]
         std::thread::sleep(Duration::from_millis(20));
         fs::read(&path).unwrap();
-        assert_eq!(reading.judge(), Verdict::Unchanged);
+        assert_eq!(judge(&reading), Verdict::Unchanged);
 
         let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
         let modified = file.metadata().unwrap().modified().unwrap();
         file.write_all_at(&[2], 7).and_then(|()| file.set_modified(modified)).unwrap();
-        assert_eq!(reading.judge(), Verdict::Written);
+        assert_eq!(judge(&reading), Verdict::Written);
 
         fs::rename(&path, &other).unwrap();
-        assert_eq!(reading.judge(), Verdict::Unknown);
+        assert_eq!(judge(&reading), Verdict::Unknown);
         fs::write(&path, [1; 512]).unwrap();
-        assert_eq!(reading.judge(), Verdict::Unknown);
-    }
-
-    #[test]
-    fn only_writes_and_discards_change_a_device() {
-        let stat = " 1 2 3 4 5 6 700 8 9 10 11 12 13 1400 15 16 17\n";
-        assert_eq!(changed_sectors(stat, "1\n").as_deref(), Some("700/1400"));
-        assert_eq!(changed_sectors(&"0 ".repeat(17), "0\n"), None);
-        assert_eq!(changed_sectors("1 2 3", "1\n"), None);
+        assert_eq!(judge(&reading), Verdict::Unknown);
     }
 
     #[test]

@@ -1,14 +1,14 @@
 //! Backup archives on a storage: their destination and listing.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, OpenOptions},
     io::{self, Read as _},
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
 use guest_core::archive::{Name, Retention};
-use guestd_volumes::Place;
+pub(crate) use guestd_backup::archive::open;
+use guestd_volumes::{OnlineStorage, Place};
 use quorate_proto::guest::v1 as api;
 use quorate_types::Vmid;
 
@@ -40,32 +40,36 @@ pub(super) fn parse_retention(text: &str) -> Result<Retention, Error> {
     text.parse::<Retention>().map_err(|why| Error::invalid("prune_backups", why.to_string()))
 }
 
-/// Resolves the destination of a backup.
+/// The retention policy of a backup to a storage or else a directory, and whether `vzdump.conf` has selected either.
+pub(super) fn policy(
+    plan: &Plan,
+    storage: Option<&OnlineStorage>,
+) -> Result<(Option<Retention>, bool), Error> {
+    let setting = |key: &str| storage?.entry.settings.get(key).map(String::as_str);
+    let requested = Some(plan.request.prune_backups.as_str()).filter(|text| !text.is_empty());
+    let keep = requested.or(setting("prune-backups"));
+    // A storage's `maxfiles` is not applied, but may promise more archives than the default keeps.
+    let default =
+        plan.default_retention.as_deref().filter(|_| keep.is_none() && setting("maxfiles").is_none());
+    let is_from_defaults = plan.has_default_destination || default.is_some();
+    Ok((keep.or(default).map(parse_retention).transpose()?, is_from_defaults))
+}
+
+/// Resolves the destination of an archive.
 pub(super) async fn destination(guests: &Guests, plan: &Plan) -> Result<Destination, Error> {
-    let (request, mut default) = (&plan.request, plan.default_retention.as_deref());
-    let requested = Some(request.prune_backups.as_str())
-        .filter(|text| !text.is_empty())
-        .map(parse_retention)
-        .transpose()?;
-    let (directory, storage, keep) = if let Some(storage) = plan.storage() {
-        let online = guests.storages.backup_storage(storage).await?;
-        let settings = &online.entry.settings;
-        let keep = match requested {
-            None => settings.get("prune-backups").map(|text| parse_retention(text)).transpose()?,
-            requested => requested,
-        };
-        // A storage's `maxfiles` is not applied, but may promise more archives than the default keeps.
-        default = default.filter(|_| !settings.contains_key("maxfiles"));
-        (online.prepare(DUMP).await?, Some(storage.to_owned()), keep)
-    } else {
-        (existing_directory(guests, "directory", &request.directory).await?, None, requested)
+    let online = match plan.storage() {
+        Some(storage) => Some(guests.storages.backup_storage(storage).await?),
+        None => None,
     };
-    let default = default.filter(|_| keep.is_none()).map(parse_retention).transpose()?;
-    let (is_from_defaults, keep) = (plan.has_default_destination || default.is_some(), keep.or(default));
+    let (keep, is_from_defaults) = policy(plan, online.as_ref())?;
+    let directory = match &online {
+        Some(online) => online.prepare(DUMP).await?,
+        None => existing_directory(guests, "directory", &plan.request.directory).await?,
+    };
     Ok(Destination {
         place: guests.storages.place(&directory).await,
         directory,
-        storage,
+        storage: plan.storage().map(str::to_owned),
         keep,
         is_from_defaults,
     })
@@ -83,11 +87,6 @@ pub(super) async fn existing_directory(
         place.io(move || Ok((directory.is_absolute() && directory.is_dir()).then_some(directory))).await?;
     let reason = || format!("'{path}' is not a directory on this node; expected an absolute path");
     found.ok_or_else(|| Error::invalid(field, reason()))
-}
-
-/// Opens a file of a backup. Others may write to its directory, so a symbolic link is not followed, nor a FIFO waited for.
-pub(crate) fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
-    options.custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK).open(path)
 }
 
 /// The archives in a directory.

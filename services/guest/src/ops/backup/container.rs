@@ -1,10 +1,11 @@
-//! `vzdump` of a container: a tar archive of its files, in the format of Proxmox VE.
+//! `vzdump` of a container: its files, as a tar archive in the format of Proxmox VE, or in a repository.
 //!
 //! A running container is archived from temporary snapshots or copies of its volumes, or is shut down for the duration in stop mode.
 
-use std::{collections::BTreeMap, io::Write as _, path::Path, sync::Arc};
+use std::{collections::BTreeMap, io::Write as _, path::Path, pin::pin, sync::Arc, time::Duration};
 
 use guest_core::container::{IdMap, copy::portable};
+use guestd_backup::archive::{compression::Compressor, tar};
 use guestd_container::{
     stage::{self, Located},
     volumes::{self, Destination},
@@ -13,18 +14,20 @@ use guestd_registry::engine::space::{device_and_free_bytes, temporary_limit};
 use guestd_volumes::{Held, ScratchFile};
 use quorate_formats::{
     guest::{
+        VmConfig,
         container::{Mount, ROOTFS},
         references::Disk,
     },
     syntax::property,
 };
 use quorate_types::{GuestKind, Vmid};
+use tokio_util::sync::CancellationToken;
 
 use super::{
-    compression::Compressor,
+    hook::Hook,
     relay::{self, Chunks, Relay},
-    run::Dump,
-    stop_mode, tar, unused,
+    run::{Dump, Receiver},
+    stop_mode, unused,
 };
 use crate::{
     error::{CopyError, Error, VolumeError},
@@ -37,9 +40,8 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         vmid,
         config,
         firewall_rules,
-        sink,
+        receiver,
         part,
-        compression,
         mut throttle,
         shutdown_timeout,
         exclusions,
@@ -60,7 +62,7 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         task.progress
             .log(format!("files that match '{}' are not included in the archive", pattern.escape_debug()));
     }
-    let mut located = guests.containers.locate_mounts(vmid, included).await?;
+    let located = guests.containers.locate_mounts(vmid, included).await?;
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
     let mut detached = Vec::new();
     for disk in unused::find(guests, &task.progress, vmid, config).await? {
@@ -74,19 +76,75 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
     }
     let text = archived.to_string();
     let rules = firewall_rules.unwrap_or_default();
+    let capture = Capture { guests, task, config, part, shutdown_timeout, hook, located, detached, ids };
+    let (sink, compression) = match receiver {
+        Receiver::Archive(sink, compression) => (sink, compression),
+        Receiver::Repository(storage, saving) => {
+            let abandoned = saving.link.abandoned.clone();
+            let write = move |stage: &stage::Stage| {
+                saving
+                    .save_files(stage, (text.as_bytes(), &rules), &exclusions, &throttle)
+                    .map_err(Error::copy(vmid))
+            };
+            return capture.read(Some((storage, abandoned)), write).await;
+        }
+    };
     let start = move || {
         let compressor = Compressor::new(sink.into_inner(), compression);
         compressor.map(Held::new).map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
     };
     let place = guests.storages.place_of(part).await;
     let compressor = place.io_as(start).await?;
-    let produce = move |mut relay: Relay| async move {
-        let write = move |stage: &stage::Stage| {
+    let produce = move |mut relay: Relay| {
+        capture.read(None, move |stage: &stage::Stage| {
             tar::create(stage, (text.as_bytes(), &rules), &exclusions, &mut relay, &mut throttle)
                 .map_err(Error::copy(vmid))
-        };
+        })
+    };
+    let store = move |mut chunks: Chunks| async move {
+        // The chunks come back, so that the producer does not fail before the cause is known.
+        let (stored, _chunks) =
+            place.io(move || Ok((compress(&mut chunks, compressor.into_inner()), chunks))).await?;
+        stored.map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
+    };
+    relay::run(produce, store).await
+}
+
+/// The volumes of a locked container, and the way to get them as of one point in time.
+struct Capture<'a> {
+    guests: &'a Arc<Guests>,
+    task: &'a Task,
+    config: &'a VmConfig,
+    part: &'a Path,
+    shutdown_timeout: Option<Duration>,
+    hook: &'a Hook,
+    located: Vec<Located>,
+    /// The unused volumes.
+    detached: Vec<Located>,
+    ids: IdMap,
+}
+
+impl Capture<'_> {
+    /// Runs `write` with the volumes mounted. If the storage in `target` falls silent, its token is cancelled.
+    async fn read(
+        self,
+        target: Option<(String, CancellationToken)>,
+        write: impl FnOnce(&stage::Stage) -> Result<(), Error> + Send + 'static,
+    ) -> Result<(), Error> {
+        let Self { guests, task, config, part, shutdown_timeout, hook, mut located, detached, ids } = self;
+        let vmid = task.operation.vmid();
         let archive = move |located: Vec<Located>| async move {
-            stage::with_mounted(&guests.storages, vmid, &[located, detached].concat(), ids, write).await
+            let all = [located, detached].concat();
+            let mut mounted = pin!(stage::with_mounted(&guests.storages, vmid, &all, ids, write));
+            let Some((storage, abandoned)) = target else { return mounted.await };
+            match guests.storages.watch_storages([storage].into(), &mut mounted).await {
+                Ok(written) => written,
+                Err(silence) => {
+                    // The container can restart only after the worker has released its volumes.
+                    abandoned.cancel();
+                    mounted.await.or(Err(silence.into()))
+                }
+            }
         };
         if guests.is_running(vmid) {
             hook.run("pre-stop").await?;
@@ -112,14 +170,7 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         stop_mode::record_restart(guests, vmid, restarted)?;
         hook.run_cleanup("post-restart").await;
         written
-    };
-    let store = move |mut chunks: Chunks| async move {
-        // The chunks come back, so that the producer does not fail before the cause is known.
-        let (stored, _chunks) =
-            place.io(move || Ok((compress(&mut chunks, compressor.into_inner()), chunks))).await?;
-        stored.map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
-    };
-    relay::run(produce, store).await
+    }
 }
 
 /// Locates an unused volume, and checks that it can be read. Its line gets the size that a restore needs.

@@ -2,13 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use guest_core::archive::{Name, name::Timestamp};
+use guest_core::archive::Name;
 use guestd_registry::{CREATE_LOCK, creation};
-use quorate_formats::content::{FileId, FileType};
+use guestd_volumes::{Vault, content::vault::Stored};
+use quorate_formats::{
+    content::{FileId, FileType},
+    guest::creation::Creation,
+};
 use quorate_proto::guest::v1::Content;
 use quorate_types::Vmid;
 
-use super::{archives::DUMP, retention};
+use super::{archives::DUMP, repository, retention};
 use crate::{
     checks::{
         access::Access,
@@ -23,8 +27,8 @@ pub(crate) fn backup_file(volume_id: &str) -> Option<FileId> {
     volume_id.parse::<FileId>().ok().filter(|file| file.kind() == FileType::Backup)
 }
 
-/// The time since which the archives of a VMID are those of its present guest; `None` if no archive is known to be its own.
-async fn owned_since(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, Error> {
+/// The record of the guest that has a VMID now; `None` if no backup is known to be its own.
+async fn present_guest(guests: &Guests, vmid: Vmid) -> Result<Option<Creation>, Error> {
     let Some(placement) = guests.placement(vmid).await? else { return Ok(None) };
     let Some(file) = guests.store.get(&placement.config_path(vmid)).await? else { return Ok(None) };
     // Until a new guest is committed, its configuration has only the lock, and the record is that of its predecessor.
@@ -32,7 +36,27 @@ async fn owned_since(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, E
         return Ok(None);
     }
     // A damaged record proves nothing.
-    Ok(creation::read(guests, vmid).await.ok().and_then(|record| retention::recorded_since(&record)))
+    Ok(creation::read(guests, vmid).await.ok())
+}
+
+/// The backups on a `restic` storage that the caller may see, each with whether it is of an earlier guest.
+pub(crate) async fn list_stored(
+    guests: &Guests,
+    access: Access,
+    vault: &Vault,
+) -> Result<Vec<(Stored, bool)>, Error> {
+    let (mut records, mut found) = (BTreeMap::new(), Vec::new());
+    let (backups, sees_all) = (vault.list(None).await?, administers(guests, access, vault.name()).await?);
+    let vmids: BTreeSet<Vmid> = backups.iter().map(|stored| stored.name.vmid).collect();
+    for vmid in vmids {
+        records.insert(vmid, present_guest(guests, vmid).await?);
+    }
+    for stored in backups {
+        let is_present =
+            records[&stored.name.vmid].as_ref().is_some_and(|record| repository::is_of(record, &stored));
+        found.extend((is_present || sees_all).then_some((stored, !is_present)));
+    }
+    Ok(found)
 }
 
 /// The backups among the IDs of one storage whose guest does not exist, or is not the one that has their VMID.
@@ -47,7 +71,8 @@ pub(crate) async fn archives(
         .collect();
     let mut lifetimes = BTreeMap::new();
     for vmid in BTreeSet::from_iter(names.iter().map(|(_, name)| name.vmid)) {
-        lifetimes.insert(vmid, owned_since(guests, vmid).await?);
+        lifetimes
+            .insert(vmid, present_guest(guests, vmid).await?.as_ref().and_then(retention::recorded_since));
     }
     if names.is_empty() {
         return Ok(BTreeSet::new());
@@ -73,6 +98,18 @@ pub(crate) async fn list_content(
     content: &str,
     vmid: Option<Vmid>,
 ) -> Result<Vec<Content>, Error> {
+    if matches!(content, "" | "backup")
+        && let Some(vault) = guests.storages.vault(storage).await?
+    {
+        let mut backups = list_stored(guests, access, &vault).await?;
+        backups.retain(|(stored, _)| vmid.is_none_or(|vmid| vmid == stored.name.vmid));
+        let mut contents = Vec::new();
+        for (stored, of_earlier_guest) in backups {
+            contents.push(Content { of_earlier_guest, ..vault.describe(&stored) });
+        }
+        contents.sort_by_cached_key(guestd_volumes::content::sort_key);
+        return Ok(contents);
+    }
     let mut contents = guests.contents.list_content(storage, content, vmid).await?;
     let earlier =
         archives(guests, storage, contents.iter().map(|one| one.volume_id.clone()).collect()).await?;
@@ -85,12 +122,21 @@ pub(crate) async fn list_content(
     Ok(contents)
 }
 
+async fn is_of_present_guest(guests: &Guests, file: &FileId) -> Result<bool, Error> {
+    let Some(vault) = guests.storages.vault(file.storage()).await? else {
+        return Ok(archives(guests, file.storage(), vec![file.to_string()]).await?.is_empty());
+    };
+    let stored = vault.find(file).await?;
+    Ok(present_guest(guests, stored.name.vmid)
+        .await?
+        .is_some_and(|record| repository::is_of(&record, &stored)))
+}
+
 /// Checks an ID that may name a backup. One without a time in its name may be of any guest.
 pub(crate) async fn check_archive(guests: &Guests, access: Access, volume_id: &str) -> Result<(), Error> {
     let Some(file) = backup_file(volume_id) else { return Ok(()) };
     if administers(guests, access, file.storage()).await?
-        || file.name().parse::<Name>().is_ok()
-            && archives(guests, file.storage(), vec![volume_id.to_owned()]).await?.is_empty()
+        || file.name().parse::<Name>().is_ok() && is_of_present_guest(guests, &file).await?
     {
         return Ok(());
     }

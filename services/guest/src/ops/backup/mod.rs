@@ -1,4 +1,4 @@
-//! Backups and their archives.
+//! Backups, as archives or in a repository. [`guestd_backup`] moves their data.
 //!
 //! | file | holds |
 //! |---|---|
@@ -8,15 +8,11 @@
 //! | `vm.rs`, `host_disk.rs`, `container.rs` | the content of an archive: disks, or files |
 //! | `archives.rs`, `retention/` | destination and listing of archives; pruning |
 //! | `earlier_guests.rs` | the archives of an earlier guest with the same VMID |
-//! | `vma_writer.rs`, `tar.rs` | blocking I/O on VMA and tar archives |
-//! | `compression.rs` | gzip, zstd and lzop |
+//! | `repository.rs` | a guest's repository on a `restic` storage, and the labels of its backups |
 //! | `stream.rs` | archives that a caller receives or sends |
-//! | `checksum.rs` | the checksum of an uncompressed archive |
 //! | `relay.rs` | keeping a container's file systems apart from a storage that hangs |
 
 pub(crate) mod archives;
-mod checksum;
-pub(crate) mod compression;
 mod container;
 pub(crate) mod earlier_guests;
 mod hook;
@@ -24,11 +20,10 @@ mod host_disk;
 pub(crate) mod job;
 pub(crate) mod plan;
 mod relay;
+pub(crate) mod repository;
 pub(crate) mod retention;
 pub(crate) mod run;
 pub(crate) mod stop_mode;
 pub(crate) mod stream;
-pub(crate) mod tar;
 mod unused;
 pub(crate) mod vm;
-pub(crate) mod vma_writer;

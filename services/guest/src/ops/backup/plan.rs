@@ -3,14 +3,15 @@
 use std::io;
 
 use guest_core::archive::defaults::{DESTINATION_KEYS, Defaults, EXCLUDE_PATH, JOB_KEYS};
+use guestd_backup::archive::tar::Exclusions;
 use quorate_formats::{
     jobs::{BackupOptions, DEFAULTS_FILE, retention::KEEP_ALL},
     settings::{JOBS, Support, excerpt},
+    storage::StorageKind,
     syntax::section::Section,
 };
 use quorate_proto::guest::v1::{BackupMode, BackupRequest, Compression, ConfigEntry};
 
-use super::tar::Exclusions;
 use crate::{
     checks::{access::Access, privileges},
     error::{Error, RegistryError},
@@ -45,6 +46,8 @@ pub(crate) struct Plan {
     default_rate: u64,
     /// The destination comes from `vzdump.conf`.
     pub(super) has_default_destination: bool,
+    /// The destination is a `restic` storage.
+    is_for_repository: bool,
     /// Lines for the log.
     pub(super) remarks: Vec<String>,
     pub(super) warnings: Vec<String>,
@@ -117,7 +120,10 @@ impl Plan {
                 "/{DEFAULTS_FILE}: {fault}; until that is corrected, only a backup with its own retention prunes"
             )
         };
+        let entry = guests.storages.storage_entry(&options.storage).await;
         Ok(Self {
+            is_for_repository: options.directory.is_empty()
+                && entry.is_ok_and(|entry| entry.kind() == StorageKind::Restic),
             request: request_of(options),
             settings,
             access,
@@ -204,8 +210,13 @@ impl Plan {
 
     /// A log line for each option that has no effect.
     pub(super) fn ignored(&self, is_streamed: bool) -> impl Iterator<Item = String> {
-        self.settings.entries().filter(move |(key, _)| !(is_streamed && *key == "tmpdir")).filter_map(
-            |(key, value)| {
+        let (has_scratch, is_compressed) =
+            (is_streamed || self.is_for_repository, !is_streamed && self.is_for_repository);
+        self.settings.entries().filter(move |(key, _)| !(has_scratch && *key == "tmpdir")).filter_map(
+            move |(key, value)| {
+                if is_compressed && key == "compress" && value != "zstd" {
+                    return Some("'compress' is ignored: a restic storage always uses zstd".to_owned());
+                }
                 let row = JOBS.keys.row(key, value).filter(|row| row.support == Support::Ignored)?;
                 Some(format!("'{key}' is ignored: {}", row.note))
             },

@@ -4,7 +4,8 @@
 //! 2. Write `NAME.part` in the guest's archive format, sync it and rename it. The engine removes the lock.
 //! 3. Write the notes and the log, and prune.
 //!
-//! A streamed backup sends the archive instead, and stores nothing.
+//! A streamed backup sends the archive instead, and stores nothing. On a `restic` storage, the backup worker does step 2, and the
+//! notes are a part of the backup.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -18,9 +19,15 @@ use std::{
 use bytes::Bytes;
 use engine_core::PartialFile;
 use guest_core::archive::{Name, name::Compression};
+use guestd_backup::{
+    Throttle,
+    archive::{checksum, compression::Sink, tar::Exclusions},
+    repository::{Link, Saving},
+};
 use guestd_registry::task::ProgressSink;
-use guestd_volumes::{Held, Place};
+use guestd_volumes::{Held, Place, Vault};
 use parking_lot::Mutex;
+use quorate_backup::operation::{Save, Saved};
 use quorate_client::Priority;
 use quorate_daemon::{atomic_file, clock::now};
 use quorate_formats::guest::VmConfig;
@@ -28,22 +35,19 @@ use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
 use quorate_types::{GuestKind, Reason, Vmid};
 
 use super::{
-    archives::{Destination, NOTES_MAX, destination, existing_directory, open},
-    checksum,
-    compression::Sink,
+    archives::{Destination, NOTES_MAX, destination, existing_directory, open, policy},
     container,
     hook::Hook,
     job::{Job, local_time},
+    repository,
     retention::{self, DEFAULTS_LINE, wall_clock},
     stream::{Outlet, outgoing_pipe},
-    tar::Exclusions,
     vm,
-    vma_writer::Throttle,
 };
 use crate::{
     admit,
     checks::{access::Access, firewall},
-    error::{Error, RegistryError},
+    error::{Error, RegistryError, VolumeError},
     guests::{Guests, Task},
     ops::timeout_or,
 };
@@ -56,16 +60,25 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 const USER_NOTES_MAX: usize = 2048;
 const MIB: f64 = 1_048_576.0;
 
-/// The input of an archive's writer.
+/// How many successive seconds are tried for the name of a backup.
+const NAME_ATTEMPTS: usize = 5;
+
+/// The receiver of a guest's data.
+pub(super) enum Receiver {
+    Archive(Held<Sink>, Compression),
+    /// A repository on the named storage.
+    Repository(String, Box<Saving>),
+}
+
+/// The input of a backup's writer.
 pub(super) struct Dump<'a> {
     pub(super) vmid: Vmid,
     /// The locked configuration.
     pub(super) config: &'a VmConfig,
     pub(super) firewall_rules: Option<Bytes>,
-    pub(super) sink: Held<Sink>,
-    /// The sink's file, or an unused name for a pipe. Temporary data may be stored beside it.
+    pub(super) receiver: Receiver,
+    /// The archive's file, or else an unused name. Temporary data may be stored beside it.
     pub(super) part: &'a Path,
-    pub(super) compression: Compression,
     pub(super) throttle: Throttle,
     /// In stop mode, the time that the guest has to shut down.
     pub(super) shutdown_timeout: Option<Duration>,
@@ -121,12 +134,16 @@ impl Backup<'_> {
     async fn store(&mut self) -> Result<api::Archive, Error> {
         let (guests, request, start_time) = (&self.job.guests.clone(), self.job.plan.request.clone(), now());
         let Self { task, vmid, kind, .. } = *self;
-        let destination = destination(guests, &self.job.plan).await?;
-        let notes_max = if self.job.plan.access == Access::Full { NOTES_MAX } else { USER_NOTES_MAX };
-        if request.notes.len() > notes_max {
-            let reason = format!("too long: the limit is {notes_max} bytes");
+        if request.notes.len() > self.notes_max() {
+            let reason = format!("too long: the limit is {} bytes", self.notes_max());
             return Err(Error::invalid("notes", reason));
         }
+        if let Some(storage) = self.job.plan.storage()
+            && let Some(vault) = guests.storages.vault(storage).await?
+        {
+            return Box::pin(self.save(&vault)).await;
+        }
+        let destination = destination(guests, &self.job.plan).await?;
         let compression = compression(request.compression());
         let named = || Name { kind, vmid, begun: wall_clock(&jiff::ZonedDateTime::now()), compression };
         let Destination { place, directory, storage, .. } = &destination;
@@ -138,11 +155,7 @@ impl Backup<'_> {
             self.hook.set(variable, value);
         }
         let (config, bytes) = task.run(self.write_file(&destination, &path)).await?;
-        let mut notes = notes(&request.notes, guests, vmid, &config).await;
-        if notes.len() > notes_max {
-            notes.truncate(notes.floor_char_boundary(notes_max));
-            task.progress.log(format!("the notes are cut off at {notes_max} bytes"));
-        }
+        let notes = self.notes(&config).await;
         if !notes.is_empty() {
             write_beside(place, &path, "notes", notes.clone()).await?;
         }
@@ -168,6 +181,81 @@ impl Backup<'_> {
         })
     }
 
+    fn notes_max(&self) -> usize {
+        if self.job.plan.access == Access::Full { NOTES_MAX } else { USER_NOTES_MAX }
+    }
+
+    /// The request's notes, with their variables replaced.
+    async fn notes(&self, config: &VmConfig) -> String {
+        let mut notes = notes(&self.job.plan.request.notes, &self.job.guests, self.vmid, config).await;
+        if notes.len() > self.notes_max() {
+            notes.truncate(notes.floor_char_boundary(self.notes_max()));
+            self.task.progress.log(format!("the notes are cut off at {} bytes", self.notes_max()));
+        }
+        notes
+    }
+
+    /// Writes the backup to the guest's repository, and prunes that.
+    async fn save(&mut self, vault: &Vault) -> Result<api::Archive, Error> {
+        let Self { task, vmid, kind, .. } = *self;
+        let (guests, policy) = (self.job.guests.clone(), policy(&self.job.plan, Some(&vault.storage))?);
+        let scratch = scratch_directory(&guests, self.job.plan.get("tmpdir")).await?.join("repository");
+        // This comes before the lock, so that an unusable storage does not touch the guest.
+        task.until_cancelled(vault.connect()).await??;
+        let (name, time) = task.until_cancelled(unused_backup_name(vault, kind, vmid)).await??;
+        let (volume_id, is_protected) = (vault.volume_id(name), self.job.plan.request.protected);
+        self.hook.set("TARGET", &volume_id);
+        let (saved, is_from_defaults) = (Arc::<OnceLock<Saved>>::default(), policy.1);
+        let work = async {
+            let config = self.lock(None).await?;
+            self.hook.run("backup-start").await?;
+            let (repository, notes) =
+                (repository::for_backup(&guests, kind, vmid, now()).await?, self.notes(&config).await);
+            task.progress
+                .log(format!("creating backup '{volume_id}' in {}/{repository}", vault.target.place));
+            let labels = repository::labels(name, &config, &notes, is_protected, is_from_defaults);
+            let save = Save { repository, time, labels, ..Save::default() };
+            let (link, _transfer) = Link::new(vault.target.clone(), task.progress.clone());
+            let saving = Box::new(Saving { link, save, saved: saved.clone() });
+            self.write(&config, Receiver::Repository(vault.name().to_owned(), saving), &scratch).await?;
+            let disks = saved.get().iter().flat_map(|saved| &saved.backup.disks).cloned().collect::<Vec<_>>();
+            let tokens: Vec<&str> = disks.iter().filter_map(|disk| disk.token.as_deref()).collect();
+            guests.backup_changes.confirm(vmid, &tokens).await;
+            Ok::<_, Error>(notes)
+        };
+        let notes = task.run(work).await?;
+        let Saved { backup, stored_bytes, disks } =
+            saved.get().expect("a successful write has stored its result");
+        for disk in disks.iter().filter(|disk| disk.full_read.is_none()) {
+            let read = disk.read_bytes as f64 / MIB;
+            task.progress.log(format!("{}: read {read:.1} MiB, as an increment", disk.name));
+        }
+        for disk in disks.iter().filter(|disk| disk.bitmap_was_wrong) {
+            task.progress.warn(&format!(
+                "{} was changed by another program than the VM, or its storage has damaged it; this backup has its present \
+                 data, but earlier ones may not",
+                disk.name
+            ));
+        }
+        task.progress
+            .log(format!("the backup is stored, and has added {:.2} MiB", *stored_bytes as f64 / MIB));
+        let pruned =
+            retention::repository::apply(vault, &task.progress, (&backup.reference.repository, name), policy);
+        task.until_cancelled(pruned).await??;
+        self.finish(&volume_id).await?;
+        self.hook.run_cleanup("log-end").await;
+        Ok(api::Archive {
+            path: volume_id.clone(),
+            volume_id,
+            vmid: vmid.get(),
+            file_bytes: backup.bytes,
+            node: guests.node.clone(),
+            notes,
+            protected: is_protected,
+            of_earlier_guest: false,
+        })
+    }
+
     /// Returns the archived configuration and the size of the file.
     async fn write_file(&mut self, destination: &Destination, path: &Path) -> Result<(VmConfig, u64), Error> {
         let (place, part) = (&destination.place, path.with_added_extension("part"));
@@ -183,7 +271,7 @@ impl Backup<'_> {
         let receiver = sum.clone();
         let create = move || create_partial(&created).map(|file| Held::new(Sink::File(file, receiver)));
         let sink = place.io_as(create).await?;
-        self.write(&config, sink, &part).await?;
+        self.write(&config, self.archive(sink), &part).await?;
         if let Some(sum) = sum.get().cloned() {
             let path = path.to_owned();
             place.io_as(move || checksum::store(&path, &sum).map_err(Error::file(&path))).await?;
@@ -204,7 +292,7 @@ impl Backup<'_> {
             self.hook.run("backup-start").await?;
             let ((writer, pipe), given_up) = (outgoing_pipe()?, task.cancelled.child_token());
             let write = async {
-                self.write(&config, Held::new(Sink::Pipe(writer)), &part)
+                self.write(&config, self.archive(Held::new(Sink::Pipe(writer))), &part)
                     .await
                     .inspect_err(|_| given_up.cancel())
             };
@@ -243,8 +331,12 @@ impl Backup<'_> {
         Ok(config)
     }
 
-    /// Writes the archive of the locked guest.
-    async fn write(&self, config: &VmConfig, sink: Held<Sink>, part: &Path) -> Result<(), Error> {
+    fn archive(&self, sink: Held<Sink>) -> Receiver {
+        Receiver::Archive(sink, compression(self.job.plan.request.compression()))
+    }
+
+    /// Writes the backup of the locked guest.
+    async fn write(&self, config: &VmConfig, receiver: Receiver, part: &Path) -> Result<(), Error> {
         let (guests, request, task, began) =
             (&self.job.guests, &self.job.plan.request, self.task, Instant::now());
         let is_stop_mode = request.mode() == BackupMode::Stop;
@@ -252,9 +344,8 @@ impl Backup<'_> {
             vmid: self.vmid,
             config,
             firewall_rules: guests.store.get(&firewall::path(self.vmid)).await?.map(|file| file.content),
-            sink,
+            receiver,
             part,
-            compression: compression(request.compression()),
             throttle: Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second),
             shutdown_timeout: is_stop_mode.then(|| timeout_or(request.stop_timeout_ms, SHUTDOWN_TIMEOUT)),
             exclusions: self.job.plan.exclusions(),
@@ -291,7 +382,7 @@ impl Backup<'_> {
     }
 }
 
-/// The directory for the temporary data of a streamed backup.
+/// The directory for the temporary data of a backup that has no file.
 async fn scratch_directory(guests: &Guests, tmpdir: Option<&str>) -> Result<PathBuf, Error> {
     if let Some(path) = tmpdir {
         return existing_directory(guests, "tmpdir", path).await;
@@ -339,8 +430,7 @@ async fn unused_name<N: std::fmt::Display>(
     mut named: impl FnMut() -> N,
     log: fn(&N) -> String,
 ) -> Result<N, Error> {
-    const ATTEMPTS: usize = 5;
-    for _ in 0..ATTEMPTS {
+    for _ in 0..NAME_ATTEMPTS {
         let name = named();
         let paths = [name.to_string(), log(&name)].map(|file| directory.join(file));
         if !place.io(move || Ok(paths.iter().any(|path| fs::symlink_metadata(path).is_ok()))).await? {
@@ -349,6 +439,26 @@ async fn unused_name<N: std::fmt::Display>(
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     Err(Error::file(directory.join(named().to_string()))(std::io::ErrorKind::AlreadyExists.into()))
+}
+
+/// The same for a backup on a `restic` storage, with its time in seconds since the epoch.
+async fn unused_backup_name(vault: &Vault, kind: GuestKind, vmid: Vmid) -> Result<(Name, i64), Error> {
+    let (backups, _) = vault.survey(Some((kind, vmid))).await?;
+    let named = || {
+        let now = jiff::ZonedDateTime::now();
+        (
+            Name { kind, vmid, begun: wall_clock(&now), compression: Compression::None },
+            now.timestamp().as_second(),
+        )
+    };
+    for _ in 0..NAME_ATTEMPTS {
+        let (name, time) = named();
+        if backups.iter().all(|stored| stored.name != name) {
+            return Ok((name, time));
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Err(VolumeError::VolumeExists(vault.volume_id(named().0)).into())
 }
 
 /// Renames a complete archive to its final name, durably, and returns its size.

@@ -7,6 +7,7 @@ use std::{fs::File, io, time::Duration};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::BoxStream;
 use guest_core::archive::name::Compression;
+use guestd_backup::archive::compression::{Decompressor, MAGIC_BYTES};
 use quorate_proto::guest::v1::DumpGuestResponse;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -17,7 +18,6 @@ use tokio::{
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 
-use super::compression::{Decompressor, MAGIC_BYTES};
 use crate::error::Error;
 
 /// The size of a message's data. At least as much is held back until the backup has succeeded, as tar writes its end marker

@@ -1,7 +1,7 @@
-//! Writes a VM's archive from a point-in-time view of its disks ([`fleecing`]), or from the images of a stopped VM.
+//! Writes a VM's backup from a point-in-time view of its disks ([`fleecing`]), or from the images of a stopped VM.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     pin::pin,
@@ -12,6 +12,11 @@ use std::{
 use guest_core::archive::{
     Header,
     config::{self, FIREWALL},
+    header::Device,
+};
+use guestd_backup::{
+    archive::vma_writer::{Source, write_archive},
+    changes::Increment,
 };
 use guestd_qemu::{agent, fleecing, isolation, vm::Vm};
 use guestd_registry::{engine::space, task::ProgressSink};
@@ -29,9 +34,8 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::{
     host_disk::{self, HostDisk},
-    run::Dump,
+    run::{Dump, Receiver},
     stop_mode, unused,
-    vma_writer::{Source, device, write_archive},
 };
 use crate::{
     error::{CopyError, Error},
@@ -40,9 +44,7 @@ use crate::{
 };
 
 pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> Result<(), Error> {
-    let Dump {
-        vmid, config, firewall_rules, sink, part, compression, throttle, shutdown_timeout, hook, ..
-    } = dump;
+    let Dump { vmid, config, firewall_rules, receiver, part, throttle, shutdown_timeout, hook, .. } = dump;
     let wanted = |one: &Reference| one.is_backed_up && !host_disk::is_host_disk(one);
     let mut disks = guests.storages.disks(config, wanted, "exclude it with backup=0").await?;
     for disk in unused::find(guests, &task.progress, vmid, config).await? {
@@ -72,7 +74,16 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
     header.files.push((config::FILE.to_owned(), text.into_bytes()));
     header.files.extend(firewall_rules.map(|rules| (FIREWALL.to_owned(), rules.to_vec())));
     task.check_cancelled()?;
-    let work = move |sources| write_archive(&header, sources, sink.into_inner(), compression, throttle);
+    let vault = match &receiver {
+        Receiver::Archive(..) => None,
+        Receiver::Repository(storage, _) => Some(storage.clone()),
+    };
+    let work = move |sources, increments| match receiver {
+        Receiver::Archive(sink, compression) => {
+            write_archive(&header, sources, sink.into_inner(), compression, throttle)
+        }
+        Receiver::Repository(_, saving) => saving.save_disks(&header, sources, increments, &throttle),
+    };
     let mut later_phases: &[&str] = &[];
     if guests.is_running(vmid) {
         hook.run("pre-stop").await?;
@@ -103,11 +114,21 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         }
         (vm, _) => vm,
     };
-    let output = Output { directory: part.parent().unwrap_or(part), storages: BTreeSet::new() };
+    let output =
+        Output { directory: part.parent().unwrap_or(part), storages: vault.iter().cloned().collect() };
+    let capture = match vault {
+        Some(storage) => Some((guests.backup_changes.begin(vmid, vm.clone(), &disks).await, storage)),
+        None => None,
+    };
     let captured = async {
+        let increments: BTreeMap<String, Increment> = match capture {
+            Some((capture, storage)) => guests.backup_changes.collect(capture, &storage).await,
+            None => BTreeMap::new(),
+        };
         for phase in later_phases {
             hook.run_cleanup(phase).await;
         }
+        increments
     };
     let input = Input { vmid, vm: vm.clone(), disks: &disks, host_disks: &host_disks };
     let read = read_disks(guests, task, input, output, captured, work).await;
@@ -116,6 +137,13 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         Some(vm) => read.and(fleecing::teardown(&vm).await.map_err(Error::from)),
         None => read,
     }
+}
+
+/// The device for the disk at `index`. Device IDs start at 1.
+fn device(index: usize, name: String, bytes: u64) -> Result<Device, Error> {
+    let id = u8::try_from(index + 1);
+    let id = id.map_err(|_| Error::invalid("vmid", "the guest has too many disks"))?;
+    Ok(Device { id, name, bytes })
 }
 
 /// Names each volume that a copy of the guest lacks. `is_exempt` selects those of the current configuration that it has.
@@ -169,14 +197,15 @@ pub(crate) struct Input<'a> {
     pub(crate) host_disks: &'a [HostDisk],
 }
 
-/// Runs `work` on a blocking thread with a point-in-time view of the disks. `captured` runs once that view exists.
-pub(crate) async fn read_disks(
+/// Runs `work` on a blocking thread with a point-in-time view of the disks. `captured` runs once that view exists, and
+/// `work` gets its result.
+pub(crate) async fn read_disks<T: Send + 'static>(
     guests: &Guests,
     task: &Task,
     Input { vmid, vm, disks, host_disks }: Input<'_>,
     Output { directory, mut storages }: Output<'_>,
-    captured: impl Future<Output = ()>,
-    work: impl FnOnce(Vec<(String, Source)>) -> Result<(), CopyError> + Send + 'static,
+    captured: impl Future<Output = T>,
+    work: impl FnOnce(Vec<(String, Source)>, T) -> Result<(), CopyError> + Send + 'static,
 ) -> Result<(), Error> {
     fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
     // QEMU does not present the whole of a raw state disk, so it is copied instead of exported.
@@ -189,7 +218,15 @@ pub(crate) async fn read_disks(
         let socket = guests.run_dir().join(format!("{vmid}-{}.sock", disk.key));
         let (mut path, bytes) =
             (guests.volumes.check_volume(&disk.volume).await?.path, disk_bytes(guests, disk).await?);
-        if !is_copied(disk) {
+        let mut format = disk.volume.format();
+        // Replication changes the nodes above the UEFI variables at any time, so no filter can go there.
+        let replicated = vm.as_deref().filter(|vm| disk.key == EFI && vm.replication.is_enabled());
+        if let Some(vm) = replicated.filter(|_| format == Format::Qcow2) {
+            let copy = socket.with_extension("raw");
+            scratch.0.push(copy.clone());
+            guestd_qemu::efi::copy_qcow2(vm, &path, &copy).await?;
+            (path, format) = (copy, Format::Raw);
+        } else if !is_copied(disk) {
             // Beside the disk's file, speed and free space are the same.
             let directory = path.parent().filter(|_| disk.volume.is_file()).unwrap_or(directory).to_owned();
             live.push(fleecing::Disk {
@@ -204,7 +241,7 @@ pub(crate) async fn read_disks(
             guests.volumes.copy_state(&disk.volume, &copy, bytes).await?;
             path = copy;
         }
-        sources.push((disk.key.clone(), Source::File(path, disk.volume.format(), socket)));
+        sources.push((disk.key.clone(), Source::File(path, format, socket)));
     }
     for HostDisk { key, path, bytes } in host_disks {
         let socket = guests.run_dir().join(format!("{vmid}-{key}.sock"));
@@ -243,9 +280,9 @@ pub(crate) async fn read_disks(
     }
     storages.extend(disks.iter().map(|disk| disk.volume.storage().to_owned()));
     let place = guests.storages.place(directory).await;
-    let copy = place.io_as(move || work(sources).map_err(Error::copy(vmid)));
     let mut copy = pin!(async {
-        captured.await;
+        let captured = captured.await;
+        let copy = place.io_as(move || work(sources, captured).map_err(Error::copy(vmid)));
         guests.storages.watch_storages(storages, copy).await?
     });
     let ended = tokio::select! {

@@ -3,6 +3,13 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use guest_core::archive::config::{self, ArchivedConfig};
+use guestd_backup::{
+    Throttle,
+    archive::{
+        vma_reader::write_volume,
+        vma_writer::{Source, read_disk},
+    },
+};
 use guestd_registry::task::ProgressSink;
 use guestd_volumes::{block::writer::Target, has_linked_clones, has_native_snapshots};
 use quorate_daemon::clock::now;
@@ -28,20 +35,14 @@ use crate::{
     error::{CopyError, Error},
     guests::{Guests, Task},
     ops::{
-        backup::{
-            vm::{Input, Output, disk_bytes, log_omitted, read_disks},
-            vma_writer::{Source, Throttle, read_disk},
-        },
+        backup::vm::{Input, Output, disk_bytes, log_omitted, read_disks},
         cloud_init::restore_cloud_init_drive,
         configure::vm::mac_prefix,
         disk::{
             copy::{copy_volume, format_of_copy, requested_format},
             needs_base_images, templates,
         },
-        restore::{
-            vm::{Volumes, renew_creation_time, storage_for},
-            vma_reader::write_volume,
-        },
+        restore::vm::{Volumes, renew_creation_time, storage_for},
     },
 };
 
@@ -184,7 +185,7 @@ impl Cloner<'_> {
         }
         let throttle =
             Throttle::new(task.cancelled.clone(), task.counters.clone(), self.request.bytes_per_second);
-        let work = move |sources| copy_disks(targets, sources, throttle);
+        let work = move |sources, ()| copy_disks(targets, sources, throttle);
         let scratch = self.guests.root.as_path().join(SCRATCH);
         std::fs::create_dir_all(&scratch).map_err(Error::file(&scratch))?;
         let storages = volumes.values().map(|(volume, _)| volume.storage().to_owned()).collect();

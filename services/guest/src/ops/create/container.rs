@@ -10,6 +10,10 @@ use guest_core::container::{
     self, IdMap, Template, TemplateError,
     setup::{self, Credentials, Distribution, NodeDefaults},
 };
+use guestd_backup::{
+    Throttle,
+    archive::tar::{self, Terminated},
+};
 use guestd_container::{
     stage::{self, Stage},
     volumes,
@@ -27,16 +31,10 @@ use crate::{
     admit::Reservation,
     error::{CopyError, Error, RegistryError},
     guests::{Guests, Task},
-    ops::{
-        backup::{
-            tar::{self, Terminated},
-            vma_writer::Throttle,
-        },
-        configure::{
-            container::{bytes_of, resolve_plain_value},
-            password,
-            resolver::host_resolver,
-        },
+    ops::configure::{
+        container::{bytes_of, resolve_plain_value},
+        password,
+        resolver::host_resolver,
     },
 };
 

@@ -142,10 +142,15 @@ pub(crate) async fn resume(guests: &Arc<Guests>, vmid: Vmid, request: &ResumeReq
             if lease::check_not_elsewhere(guests, vmid).await? == 0 {
                 lease::restore(guests, vmid).await?;
             }
-            if request.stay_paused {
-                vm.activate_images().await?;
-            } else {
-                vm.execute("cont", Value::Null).await?;
+            let resumed = async {
+                match request.stay_paused {
+                    true => vm.activate_images().await,
+                    false => vm.execute("cont", Value::Null).await.map(drop),
+                }
+            };
+            match incoming {
+                Some(_) => Box::pin(guests.backup_changes.arrive(&vm, &guest.config, id, resumed)).await?,
+                None => resumed.await?,
             }
             vm.clear_incoming()?;
             vm.query_status().await.map_err(Error::qmp(vmid))?;

@@ -107,6 +107,7 @@ async fn launch_qemu(
         guests.fencing.record_risks(vmid, &risks);
         guests.fencing.record_first_marks(vmid, config).await;
     }
+    Box::pin(guests.backup_changes.launched(&vm, config, options.resumed.is_some())).await;
     supervisor::vm::supervise(guests, vm.clone());
     Ok(vm)
 }

@@ -15,6 +15,13 @@ use guest_core::{
         setup,
     },
 };
+use guestd_backup::{
+    Throttle,
+    archive::{
+        compression::Decompressor,
+        tar::{self, Terminated},
+    },
+};
 use guestd_container::{
     stage::{self, Located},
     volumes,
@@ -31,19 +38,14 @@ use quorate_formats::{
 };
 use quorate_types::GuestKind;
 
-use super::{DEFAULT_STORAGE, Restorer, Unpacked, identity, replaced_volumes};
+use super::{DEFAULT_STORAGE, Input, Opened, Restorer, Unpacked, identity, replaced_volumes};
 use crate::{
     admit::Reservation,
     checks::{bridges, privileges},
     error::{CopyError, Error, RegistryError, VolumeError},
     guests::Guests,
     ops::{
-        backup::{
-            compression::Decompressor,
-            retention,
-            tar::{self, Terminated},
-            vma_writer::Throttle,
-        },
+        backup::retention,
         configure::container::{bytes_of, renew_mac_addresses},
         create::container::{apply_container_entries, host_key},
     },
@@ -66,24 +68,34 @@ pub(super) struct Archive {
     is_copy: bool,
 }
 
-/// The whole archive: the part that has been read, and the rest.
-type Content = Held<io::Chain<io::Cursor<Vec<u8>>, Decompressor>>;
+/// The source of the container's files.
+enum Content {
+    /// The whole archive: the part that has been read, and the rest.
+    Archive(Held<io::Chain<io::Cursor<Vec<u8>>, Decompressor>>),
+    Repository(Box<Opened>),
+}
+
+/// Fills the mounted volumes.
+type Extractor = Box<dyn FnOnce(&stage::Stage) -> Result<(), CopyError> + Send>;
 
 /// Reads the configuration in the archive, and applies the request to it.
-pub(super) async fn open(
-    restorer: &Restorer<'_>,
-    input: Held<Decompressor>,
-    trust: &Trust,
-) -> Result<Archive, Error> {
+pub(super) async fn open(restorer: &Restorer<'_>, input: Input, trust: &Trust) -> Result<Archive, Error> {
     let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
-    let read = move || {
-        let (mut rest, mut head) = (input.into_inner(), Vec::new());
-        rest.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
-        io::Result::Ok((parse_head(&head[..])?, Held::new(io::Cursor::new(head).chain(rest))))
+    let ((text, rules), content) = match input {
+        Input::Archive(input) => {
+            let read = move || {
+                let (mut rest, mut head) = (input.into_inner(), Vec::new());
+                rest.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+                let texts = parse_head(&head[..])?;
+                io::Result::Ok((texts, Content::Archive(Held::new(io::Cursor::new(head).chain(rest)))))
+            };
+            let head = place.io(move || Ok(read())).await?;
+            head.map_err(|error| Error::Archive { path: path.to_owned(), source: CopyError::Archive(error) })?
+        }
+        Input::Repository(opened) => {
+            ((opened.config.clone(), opened.rules.clone().unwrap_or_default()), Content::Repository(opened))
+        }
     };
-    let head = place.io(move || Ok(read())).await?;
-    let ((text, rules), content) =
-        head.map_err(|error| Error::Archive { path: path.to_owned(), source: CopyError::Archive(error) })?;
     let (archived, remarks) = copy::from_archive(&text, trust).map_err(Error::syntax(vmid))?;
     bridges::check_archived(guests, access, &archived, &request.entries).await?;
     remarks.into_iter().for_each(|remark| task.progress.log(remark));
@@ -207,15 +219,26 @@ async fn extract_backup(
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
     let (path, config) = (path.to_owned(), config.clone());
     let mut throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
+    let (fill, _transfer) = match content {
+        Content::Archive(content) => {
+            let fill = move |stage: &stage::Stage| {
+                let mut content = Terminated::new(content.into_inner());
+                tar::extract(stage, &mut content, None, &mut throttle)?;
+                tar::check_complete(stage).map_err(CopyError::Archive)?;
+                // The decompressor verifies its checksum at the end.
+                io::copy(&mut content, &mut io::sink()).map_err(CopyError::Archive)?;
+                content.into_inner().into_inner().1.finish().map_err(CopyError::Archive)
+            };
+            (Box::new(fill) as Extractor, None)
+        }
+        Content::Repository(opened) => {
+            let (link, backup, guard) = opened.link(task);
+            let fill = move |stage: &stage::Stage| link.restore_files(backup, stage, &throttle);
+            (Box::new(fill) as Extractor, Some(guard))
+        }
+    };
     let extract = move |stage: &stage::Stage| {
-        let mut content = Terminated::new(content.into_inner());
-        let extracted = tar::extract(stage, &mut content, None, &mut throttle).and_then(|()| {
-            tar::check_complete(stage).map_err(CopyError::Archive)?;
-            // The decompressor verifies its checksum at the end.
-            io::copy(&mut content, &mut io::sink()).map_err(CopyError::Archive)?;
-            content.into_inner().into_inner().1.finish().map_err(CopyError::Archive)
-        });
-        extracted.map_err(|source| match source {
+        fill(stage).map_err(|source| match source {
             CopyError::Cancelled => RegistryError::Cancelled(vmid.get()).into(),
             source => Error::Archive { path, source },
         })?;
@@ -325,7 +348,7 @@ mod tests {
                 place,
                 is_own_archive: false,
             };
-            let input = Held::new(Decompressor::new(File::open(path).unwrap()).unwrap());
+            let input = Input::Archive(Held::new(Decompressor::new(File::open(path).unwrap()).unwrap()));
             let archive = open(&restorer, input, &Trust::Nothing).await.unwrap();
             assert_eq!(archive.is_copy, expected, "{number}");
             assert_eq!(archive.config.get("net0") != archive.archived.get("net0"), expected, "{number}");

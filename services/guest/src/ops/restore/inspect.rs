@@ -3,11 +3,12 @@
 use std::{fs::File, io};
 
 use guest_core::archive::config::FILE;
+use guestd_backup::archive::vma_reader::VmaReader;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::settings::excerpt;
 use quorate_types::GuestKind;
 
-use super::{container::read_head, find, vma_reader::VmaReader};
+use super::{Opened, container::read_head, find};
 use crate::{
     checks::access::Access,
     error::Error,
@@ -21,17 +22,24 @@ pub(crate) async fn config(guests: &Guests, archive: &str, access: Access) -> Re
         access.require_root("archive", "a login cannot choose a host path, only STORAGE:backup/NAME")?;
     }
     earlier_guests::check_archive(guests, access, archive).await?;
+    let text = match Opened::find(guests, archive).await? {
+        Some(opened) => opened.config,
+        None => of_archive(guests, archive).await?,
+    };
+    let text = if access == Access::Full { text.into() } else { masked(text.into()) };
+    Ok(String::from_utf8_lossy(&text).into_owned())
+}
+
+async fn of_archive(guests: &Guests, archive: &str) -> Result<Vec<u8>, Error> {
     let path = find(guests, archive).await?;
     let is_vm = path.file_name().is_some_and(|name| name.to_string_lossy().contains(".vma"));
     let kind = if is_vm { GuestKind::Vm } else { GuestKind::Container };
     let place = guests.storages.place_of(&path).await;
     let text = place.io(move || Ok(File::open(path).and_then(|file| read_config(file, kind)))).await?;
-    let text = text.map_err(|error| {
+    text.map_err(|error| {
         let reason = format!("cannot read '{}': {}", excerpt(archive), chain(&error));
         Error::invalid("archive", reason)
-    })?;
-    let text = if access == Access::Full { text.into() } else { masked(text.into()) };
-    Ok(String::from_utf8_lossy(&text).into_owned())
+    })
 }
 
 /// Reads the configuration. Blocking.

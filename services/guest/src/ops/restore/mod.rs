@@ -1,4 +1,4 @@
-//! Restoring a guest from an archive.
+//! Restoring a guest from an archive, or from a backup in a repository.
 //!
 //! Existing data is untouched until the whole archive has been read and verified. A new guest reserves its VMID with `lock:
 //! create`; one that is overwritten keeps its volumes until the new ones are complete. Then only the volumes that the archive
@@ -7,8 +7,8 @@
 pub(crate) mod container;
 pub(crate) mod identity;
 pub(crate) mod inspect;
+mod repository;
 pub(crate) mod vm;
-pub(crate) mod vma_reader;
 
 use std::{
     collections::BTreeSet,
@@ -19,6 +19,7 @@ use std::{
 };
 
 use guest_core::archive::Trust;
+use guestd_backup::archive::compression::Decompressor;
 use guestd_volumes::{Held, Place};
 use quorate_client::Priority;
 use quorate_formats::guest::{
@@ -28,13 +29,14 @@ use quorate_formats::guest::{
 use quorate_proto::guest::v1::{RestoreContainerRequest, RestoreRequest};
 use quorate_types::{GuestKind, Vmid};
 
+use self::repository::Opened;
 use crate::{
     admit::Reservation,
     checks::access::Access,
     error::{CopyError, Error, RegistryError, VolumeError},
     guests::{Guests, Task},
     ops::{
-        backup::{archives::DUMP, compression::Decompressor, earlier_guests, retention, stream::Inlet},
+        backup::{self, archives::DUMP, earlier_guests, retention, stream::Inlet},
         create::vmid::inherited,
         disk::templates,
         power::start::{self, StartOptions},
@@ -52,12 +54,18 @@ struct Restorer<'a> {
     request: &'a RestoreRequest,
     access: Access,
     vmid: Vmid,
-    /// The archive.
+    /// The archive, or else the volume ID of the backup.
     path: &'a Path,
     /// Every access to the archive goes through it.
     place: &'a Place,
     /// See [`retention::is_own`].
     is_own_archive: bool,
+}
+
+/// The data that a restore reads.
+enum Input {
+    Archive(Held<Decompressor>),
+    Repository(Box<Opened>),
 }
 
 /// An archive whose configuration has been read.
@@ -119,16 +127,23 @@ pub(crate) async fn restore(
     access.check_vmid(guests, vmid).await?;
     let (path, place, input) = match stream {
         Some(stream) => {
-            ("the streamed archive".into(), guests.storages.place(&guests.root.run_dir()).await, stream)
+            let place = guests.storages.place(&guests.root.run_dir()).await;
+            ("the streamed archive".into(), place, Input::Archive(stream))
         }
         None => open(guests, &request.archive).await?,
     };
-    if !input.is_verified() {
+    if matches!(&input, Input::Archive(archive) if !archive.is_verified()) {
         task.progress.log(
             "the archive is not compressed and has no checksum, so damage to its data cannot be detected",
         );
     }
-    let is_own_archive = retention::is_own(guests, &path, kind, vmid).await;
+    let is_own_archive = match &input {
+        Input::Archive(_) => retention::is_own(guests, &path, kind, vmid).await,
+        Input::Repository(opened) => {
+            opened.check_kind(kind)?;
+            backup::repository::is_own(guests, &opened.stored, vmid).await
+        }
+    };
     let restorer =
         Restorer { guests, task, request, access, vmid, path: &path, place: &place, is_own_archive };
     let archive = match kind {
@@ -242,7 +257,10 @@ async fn archive_trust(guests: &Guests, request: &RestoreRequest, access: Access
 }
 
 /// Finds and opens an archive.
-async fn open(guests: &Guests, archive: &str) -> Result<(PathBuf, Place, Held<Decompressor>), Error> {
+async fn open(guests: &Guests, archive: &str) -> Result<(PathBuf, Place, Input), Error> {
+    if let Some(opened) = Opened::find(guests, archive).await? {
+        return Ok((archive.into(), opened.vault.storage.place(), Input::Repository(Box::new(opened))));
+    }
     let found = find(guests, archive).await?;
     let (place, path) = (guests.storages.place_of(&found).await, found.clone());
     let open = move || match Decompressor::verifying(File::open(&path).map_err(Error::file(&path))?, &path) {
@@ -250,7 +268,7 @@ async fn open(guests: &Guests, archive: &str) -> Result<(PathBuf, Place, Held<De
         Err(error) => Err(Error::Archive { path, source: CopyError::Archive(error) }),
     };
     let input = place.io_as(open).await?;
-    Ok((found, place, input))
+    Ok((found, place, Input::Archive(input)))
 }
 
 /// The file of an archive: a path, or `STORAGE:backup/NAME`.

@@ -1,4 +1,4 @@
-//! `qmrestore`: the configuration and the disks in a VMA archive.
+//! `qmrestore`: the configuration and the disks in a VMA archive or a repository.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,6 +9,7 @@ use guest_core::archive::{
     Header, Name, Trust,
     config::{self, ArchivedConfig, FIREWALL},
 };
+use guestd_backup::{Throttle, archive::vma_reader::VmaReader, repository::DEVICE_PREFIX};
 use guestd_volumes::Held;
 use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::{
@@ -22,14 +23,14 @@ use quorate_formats::{
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
 
-use super::{DEFAULT_STORAGE, Restorer, Unpacked, identity, replaced_volumes, vma_reader::VmaReader};
+use super::{DEFAULT_STORAGE, Input, Opened, Restorer, Unpacked, identity, replaced_volumes};
 use crate::{
     admit::Reservation,
     checks::{access::Access, bridges, privileges},
-    error::{CopyError, Error},
+    error::Error,
     guests::{Guests, Task},
     ops::{
-        backup::{compression::Decompressor, retention, vma_writer::Throttle},
+        backup::retention,
         cloud_init::{self, restore_cloud_init_drive},
         configure::vm::{mac_prefix, resolve_value},
     },
@@ -40,8 +41,15 @@ pub(crate) type Volumes = BTreeMap<String, (VolumeId, u64)>;
 
 /// An archive whose header has been validated.
 pub(super) struct Archive {
-    reader: Held<VmaReader>,
+    header: Header,
+    disks: Disks,
     archived: ArchivedConfig,
+}
+
+/// The source of the disks' data.
+enum Disks {
+    Archive(Held<VmaReader>),
+    Repository(Box<Opened>),
 }
 
 /// Validates the settings that replace those of the archive.
@@ -58,28 +66,30 @@ pub(super) fn check_entries(entries: &[api::ConfigEntry]) -> Result<(), Error> {
 }
 
 /// Reads the configuration in the archive, and checks that the caller may have it.
-pub(super) async fn open(
-    restorer: &Restorer<'_>,
-    input: Held<Decompressor>,
-    trust: &Trust,
-) -> Result<Archive, Error> {
+pub(super) async fn open(restorer: &Restorer<'_>, input: Input, trust: &Trust) -> Result<Archive, Error> {
     let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
-    let opened = place.io(move || Ok(VmaReader::new(input.into_inner()).map(Held::new)));
-    let reader = opened.await?.map_err(|source| Error::Archive { path: path.to_owned(), source })?;
-    let archived = read_config(&reader.header, vmid, trust)?;
+    let (header, disks) = match input {
+        Input::Archive(input) => {
+            let opened = place.io(move || Ok(VmaReader::new(input.into_inner()).map(Held::new)));
+            let reader = opened.await?.map_err(|source| Error::Archive { path: path.to_owned(), source })?;
+            (reader.header.clone(), Disks::Archive(reader))
+        }
+        Input::Repository(opened) => (opened.header(), Disks::Repository(opened)),
+    };
+    let archived = read_config(&header, vmid, trust)?;
     if access != Access::Full {
         let config = preview(vmid, &archived)?;
         access.check_clone(GuestKind::Vm, vmid, &config)?;
         bridges::check_archived(guests, access, &config, &request.entries).await?;
     }
     archived.remarks.iter().for_each(|remark| task.progress.log(remark.replace("VMID", &vmid.to_string())));
-    for device in &reader.header.devices {
+    for device in &header.devices {
         if archived.disks.iter().all(|disk| disk.device != device.name) {
             task.progress
                 .log(format!("skipping {}: the archive maps it to no disk", device.name.escape_debug()));
         }
     }
-    Ok(Archive { reader, archived })
+    Ok(Archive { header, disks, archived })
 }
 
 /// Extracts the disks into new volumes, and completes the configuration.
@@ -89,13 +99,13 @@ pub(super) async fn unpack(
     archive: Archive,
 ) -> Result<Unpacked, Error> {
     let Restorer { guests, task, request, vmid, path, .. } = *restorer;
-    let Archive { reader, mut archived } = archive;
+    let Archive { header, disks, mut archived } = archive;
     let present = restorer.still_unused(reservation.old.as_ref(), archived.config()).await;
     archived.retain_disks(|disk| !present.contains(&disk.key));
-    let rules = reader.header.file(FIREWALL).map(<[u8]>::to_vec);
+    let rules = header.file(FIREWALL).map(<[u8]>::to_vec);
     let keys: BTreeSet<String> = archived.disks.iter().map(|disk| disk.key.clone()).collect();
     let replaced = replaced_volumes(guests, vmid, reservation.old.as_ref(), &keys).await?;
-    let mut volumes = restore_disks(restorer, reader, &archived).await?;
+    let mut volumes = restore_disks(restorer, &header, disks, &archived).await?;
     volumes.extend(outside_volumes(guests, task, reservation, &archived.outside, &replaced).await?);
     let mut config = archived.with_volumes(&volumes).map_err(Error::setting(vmid))?;
     restore_cloud_init_drive(guests, vmid, &mut config, &request.storage).await?;
@@ -204,14 +214,15 @@ async fn outside_volumes(
 /// Allocates the volumes and extracts the disks into them.
 async fn restore_disks(
     restorer: &Restorer<'_>,
-    reader: Held<VmaReader>,
+    header: &Header,
+    disks: Disks,
     archived: &ArchivedConfig,
 ) -> Result<Volumes, Error> {
     let Restorer { guests, task, request, vmid, path, place, .. } = *restorer;
     let mut volumes = Volumes::new();
     let mut targets = BTreeMap::new();
     for disk in &archived.disks {
-        let Some(device) = reader.header.devices.iter().find(|device| device.name == disk.device) else {
+        let Some(device) = header.devices.iter().find(|device| device.name == disk.device) else {
             continue;
         };
         let storage = storage_for(guests, &request.storage, &disk.storage).await?;
@@ -224,9 +235,27 @@ async fn restore_disks(
     }
     let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
     let storages = volumes.values().map(|(volume, _)| volume.storage().to_owned()).collect();
-    let extract = move || reader.into_inner().extract(targets, throttle).map_err(Error::copy(vmid));
-    match guests.storages.watch_storages(storages, place.io_as(extract)).await? {
-        Err(Error::Copy { source, .. }) if !matches!(source, CopyError::Disk(..)) => {
+    let extracted = async {
+        match disks {
+            Disks::Archive(reader) => {
+                place
+                    .io_as(move || reader.into_inner().extract(targets, throttle).map_err(Error::copy(vmid)))
+                    .await
+            }
+            Disks::Repository(opened) => {
+                let ((link, backup, _transfer), mut named) = (opened.link(task), Vec::new());
+                for device in &header.devices {
+                    let name = device.name.strip_prefix(DEVICE_PREFIX).unwrap_or_default();
+                    named.extend(targets.remove(&device.id).map(|target| (name.to_owned(), target)));
+                }
+                place
+                    .io_as(move || link.restore_disks(backup, named, &throttle).map_err(Error::copy(vmid)))
+                    .await
+            }
+        }
+    };
+    match guests.storages.watch_storages(storages, extracted).await? {
+        Err(Error::Copy { source, .. }) if !source.is_of_disk() => {
             Err(Error::Archive { path: path.to_owned(), source })
         }
         extracted => extracted.map(|()| volumes),

@@ -138,6 +138,7 @@ async fn undo_interrupted(guests: Arc<Guests>, vm: Arc<Vm>) {
         let error = quorate_daemon::telemetry::chain(&error);
         tracing::error!(vmid = vmid.get(), error, "cannot remove the block nodes of an interrupted backup");
     }
+    guestd_qemu::changes::end_after_shutdown(&vm).await;
     let changes = live_change::finish(guests.clone(), vm.clone());
     if vm.run_state().frozen_by_daemon {
         // The lock delays a new snapshot until the thaw is done.

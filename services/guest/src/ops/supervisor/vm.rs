@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use guestd_host::guard;
-use guestd_qemu::{leftover, vm::Vm};
+use guestd_qemu::{changes, leftover, vm::Vm};
 use guestd_registry::lease;
 use quorate_client::Priority;
 use quorate_formats::migration::{Record, State};
@@ -50,6 +50,7 @@ async fn handle_exit(guests: &Guests, vm: &Vm) {
     let failure = (!vm.is_exit_expected()).then(|| unexpected_exit(&vm.stderr()));
     let failure = guard::fencing_failure(&vm.directory).or(failure);
     let is_incoming = vm.run_state().incoming.is_some();
+    Box::pin(guests.backup_changes.exited(vm)).await;
     guestd_replication::vm::exited(&guests.replication, vm).await;
     let migrated_to = if is_incoming {
         None
@@ -150,9 +151,13 @@ async fn handle_event(guests: &Arc<Guests>, vm: &Arc<Vm>, event: &guest_core::qm
     }
 }
 
-async fn refresh_status(guests: &Guests, vm: &Vm) {
+async fn refresh_status(guests: &Guests, vm: &Arc<Vm>) {
     if vm.query_status().await.is_ok() {
         guests.notify_changed(vm.vmid);
+    }
+    if changes::awaits_end(vm) {
+        let vm = vm.clone();
+        tokio::spawn(async move { changes::end_after_shutdown(&vm).await });
     }
 }
 

@@ -69,7 +69,7 @@ impl Contents {
         self.transfers.clone().try_acquire_owned().map_err(|_| Error::TooManyTransfers)
     }
 
-    /// The content of a storage: of one type or, if that is empty, of all.
+    /// The content of a storage: of one type or, if that is empty, of all. A [`vault::Vault`] lists its backups itself.
     pub async fn list_content(
         &self,
         name: &str,
@@ -97,10 +97,6 @@ impl Contents {
         }
         let kinds: Vec<FileType> = FileType::ALL.into_iter().filter(|kind| is_wanted(kind.name())).collect();
         for kind in kinds {
-            if let Some(vault) = self.storages.vault(name).await? {
-                found.extend(vault.list(None).await?.iter().map(|stored| vault.describe(stored)));
-                continue;
-            }
             let (directory, name) = (storage.directory()?.to_owned(), name.to_owned());
             found.extend(
                 storage.call(move |_| content::list(&directory, &name, kind)).await?.into_iter().map(of_file),

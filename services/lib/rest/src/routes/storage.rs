@@ -14,7 +14,13 @@ use crate::{
 };
 
 pub(super) fn routes() -> Vec<Route> {
-    let secrets = || [Param::string("password")];
+    let secrets = || {
+        let access = "restic: the password of the REST server's user, or the secret key for S3.";
+        [
+            Param::string("password"),
+            Param::string(quorate_formats::storage::restic::ACCESS_SECRET).describe(access),
+        ]
+    };
     vec![
         Route::get("/storage", "List the storage definitions.", list).params([Param::string("type")]),
         Route::post("/storage", "Define a storage. Reserved for root on a node.", add)

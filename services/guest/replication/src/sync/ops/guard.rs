@@ -160,6 +160,11 @@ pub async fn check_monitor(registry: &Registry, vmid: Vmid, command: &Command) -
     }
 }
 
+/// Whether a command of the monitor can change the block graph, or revert a disk.
+pub fn is_graph_command(command: &Command) -> bool {
+    command_name(command).is_some_and(|name| changes_graph(&name))
+}
+
 /// `None` for a command that the monitor rejects as invalid.
 fn command_name(command: &Command) -> Option<String> {
     let first_word = |line: &str| line.split_whitespace().next().map(str::to_owned);

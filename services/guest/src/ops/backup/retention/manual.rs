@@ -3,11 +3,15 @@
 use std::path::Path;
 
 use guest_core::archive::{Name, Retention, name::Timestamp};
+use guestd_volumes::{Vault, content::vault::Stored};
 use jiff::{civil::DateTime, tz::TimeZone};
 use quorate_proto::guest::v1::{GuestType, MarkedArchive, PruneMark, PruneOptions};
 use quorate_storage::content::is_protected;
 
-use super::{Identity, Since, delete, is_unmarked, own_archives, recorded_creation, superfluous, wall_clock};
+use super::{
+    Identity, Since, delete, is_unmarked, own_archives, recorded_creation, repository, superfluous,
+    wall_clock,
+};
 use crate::{
     checks::{access::Access, earlier_guests::administers},
     error::Error,
@@ -38,14 +42,21 @@ pub(crate) async fn prune(
             );
             Error::invalid("prune_backups", reason)
         })?)?;
-    let directory = storage.directory()?.join(DUMP);
-    let listed = directory.clone();
-    let mut selected = storage.io_as(move || names(&listed)).await?;
-    selected.retain(|name| {
+    let is_selected = |name: &Name| {
         [0, name.vmid.get()].contains(&options.vmid)
             && (options.r#type == 0
                 || options.r#type() != GuestType::Unspecified && kind_of(options.r#type()) == name.kind)
-    });
+    };
+    if let Some(vault) = guests.storages.vault(&options.storage).await? {
+        let mut backups = earlier_guests::list_stored(guests, access, &vault).await?;
+        backups.retain(|(stored, _)| is_selected(&stored.name));
+        let backups = Vec::from_iter(backups.into_iter().map(|(stored, _)| stored));
+        return prune_repositories(&vault, &backups, &keep, is_dry_run).await;
+    }
+    let directory = storage.directory()?.join(DUMP);
+    let listed = directory.clone();
+    let mut selected = storage.io_as(move || names(&listed)).await?;
+    selected.retain(is_selected);
     if !administers(guests, access, &options.storage).await? {
         let id = |name: &Name| format!("{}:backup/{name}", options.storage);
         let earlier =
@@ -70,6 +81,31 @@ pub(crate) async fn prune(
             }
             marked.push(describe(&options.storage, name, mark));
         }
+    }
+    Ok(marked)
+}
+
+/// The same for backups that are sorted by repository and time. The policy applies to each repository.
+async fn prune_repositories(
+    vault: &Vault,
+    backups: &[Stored],
+    keep: &Retention,
+    is_dry_run: bool,
+) -> Result<Vec<MarkedArchive>, Error> {
+    let (mut marked, now) = (Vec::new(), quorate_daemon::clock::now().cast_signed());
+    let groups: Vec<&[Stored]> = backups.chunk_by(|a, b| a.repository() == b.repository()).collect();
+    for group in groups {
+        if quorate_task::cancellation().is_cancelled() {
+            return Err(quorate_task::cancelled().into());
+        }
+        let marks = repository::mark(group, group.iter().rfind(|one| one.backup.time <= now), keep);
+        let mut removed = Vec::new();
+        for (one, mark) in group.iter().zip(marks) {
+            removed.extend((mark == PruneMark::Remove && !is_dry_run).then_some(one));
+            marked.push(describe(vault.name(), one.name, mark));
+        }
+        vault.delete(&removed).await?;
+        removed.iter().for_each(|one| quorate_task::log(format!("pruned old backup '{}'", one.name)));
     }
     Ok(marked)
 }

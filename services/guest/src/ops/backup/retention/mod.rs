@@ -1,6 +1,7 @@
 //! Prunes a guest's archives, and tells them from those of an earlier guest with its VMID.
 
 pub(crate) mod manual;
+pub(super) mod repository;
 #[cfg(test)]
 pub(crate) mod tests;
 
