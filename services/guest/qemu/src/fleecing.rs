@@ -9,7 +9,8 @@
 //! unlinked once QEMU has opened them, so they vanish with the process.
 //!
 //! The filter of a replicated disk goes between its raw node and its file instead, where replication, which changes the nodes
-//! above, does not meet it. One `blockdev-reopen` inserts all of those at one instant.
+//! above, does not meet it. One `blockdev-reopen` inserts all of those at one instant. Below a qcow2 node, a filter would see the
+//! file's bytes, so there it goes above that node, and replication takes its `TOP_NODE` for the local volume.
 //!
 //! After a crash of guestd, its successor finds leftover nodes by name and removes them.
 
@@ -22,6 +23,7 @@ use serde_json::{Value, json};
 use crate::{
     changes::{self, COPY_NODE},
     error::Error,
+    replication::{self, Nodes, graph},
     vm::Vm,
 };
 
@@ -33,9 +35,13 @@ const FILTER_NODE: &str = "kept-filter-";
 const ACCESS_NODE: &str = "kept-view-";
 /// A filter below a raw node. That node's `discard` option follows, which QEMU does not report, and then the disk's key.
 const LOWER_FILTER_NODE: &str = "kept-under-";
+/// A filter above a replicated qcow2 node.
+const INNER_FILTER_NODE: &str = "kept-inner-";
+/// The raw node above that filter. A switch of replication moves all parents of a node, and must leave the filter its view.
+pub(crate) const TOP_NODE: &str = "kept-top-";
 
 /// Whether a backup has nodes among these.
-pub(crate) fn is_active(nodes: &crate::replication::Nodes) -> bool {
+pub(crate) fn is_active(nodes: &Nodes) -> bool {
     nodes.keys().any(|name| name.starts_with(FLEECING_NODE))
 }
 
@@ -70,10 +76,12 @@ pub struct Disk {
 
 impl Disk {
     /// The name of its filter.
-    fn filter(&self, vm: &Vm) -> String {
+    fn filter(&self, vm: &Vm, nodes: &Nodes) -> String {
         let discard = if self.discards { "unmap" } else { "ignore" };
+        let is_raw = nodes.get(&replication::local_node(&self.key)).is_some_and(|node| node["drv"] == "raw");
         match vm.replication.has_disk(&self.key) {
-            true => format!("{LOWER_FILTER_NODE}{discard}-{}", self.key),
+            true if is_raw => format!("{LOWER_FILTER_NODE}{discard}-{}", self.key),
+            true => format!("{INNER_FILTER_NODE}{}", self.key),
             false => format!("{FILTER_NODE}{}", self.key),
         }
     }
@@ -89,8 +97,10 @@ pub async fn start(volumes: &Volumes, vm: &Arc<Vm>, disks: &[Disk]) -> Result<Ve
 }
 
 async fn try_start(volumes: &Volumes, vm: &Vm, disks: &[Disk]) -> Result<Vec<Export>, Error> {
-    let (socket, mut exports) = (socket(vm), Vec::new());
-    for disk in disks {
+    let (socket, mut exports, nodes) = (socket(vm), Vec::new(), replication::nodes(vm).await?);
+    let filters = Vec::from_iter(disks.iter().map(|disk| disk.filter(vm, &nodes)));
+    let (mut upper, mut inner, mut lower) = (Vec::new(), Vec::new(), Vec::new());
+    for (disk, name) in disks.iter().zip(&filters) {
         add_fleecing_image(volumes, vm, disk).await?;
         exports.push(Export {
             key: disk.key.clone(),
@@ -99,43 +109,61 @@ async fn try_start(volumes: &Volumes, vm: &Vm, disks: &[Disk]) -> Result<Vec<Exp
         });
         let slot = &disk.key;
         let mut filter = json!({
-            "driver": "copy-before-write", "node-name": disk.filter(vm), "file": format!("drive-{slot}"),
+            "driver": "copy-before-write", "node-name": name, "file": format!("drive-{slot}"),
             "target": format!("{FLEECING_NODE}{slot}"), "on-cbw-error": "break-snapshot", "cbw-timeout": CBW_TIMEOUT_SECONDS,
         });
-        if vm.replication.has_disk(slot) {
+        if name.starts_with(INNER_FILTER_NODE) {
+            filter["discard"] = "unmap".into();
+            let top = json!({ "driver": "raw", "node-name": format!("{TOP_NODE}{slot}"), "file": name, "discard": "unmap" });
+            inner.extend([filter, top]);
+            continue;
+        }
+        if name.starts_with(LOWER_FILTER_NODE) {
             (filter["file"], filter["discard"]) = (format!("file-{slot}").into(), "unmap".into());
+            lower.push(name.clone());
+        } else {
+            upper.push((slot, name));
         }
         vm.execute("blockdev-add", filter).await?;
     }
     // Keep QEMU alive if the guest shuts down before its disks are read.
     vm.execute("set-action", json!({ "shutdown": "pause" })).await?;
-    let (lower, upper): (Vec<&Disk>, Vec<&Disk>) =
-        disks.iter().partition(|disk| vm.replication.has_disk(&disk.key));
-    let is_running = vm.status() == "running" && !upper.is_empty();
+    let needs_pause = !upper.is_empty() || !inner.is_empty();
+    let is_running = needs_pause && (vm.status() == "running" || vm.replication.is_holding());
     if is_running {
         // Persisted first, so that after a crash the pause is not mistaken for the operator's.
         vm.set_paused_by_daemon(true)?;
         vm.execute("stop", Value::Null).await?;
     }
-    for disk in upper {
-        set_drive(vm, &disk.key, &disk.filter(vm)).await?;
+    for (key, filter) in upper {
+        set_drive(vm, key, filter).await?;
     }
-    link_lower_filters(vm, &Vec::from_iter(lower.iter().map(|disk| disk.filter(vm))), true).await?;
+    if !inner.is_empty() {
+        graph::while_parked(vm, &[], execute_all(vm, "blockdev-add", inner)).await?;
+    }
+    link_lower_filters(vm, &lower, true).await?;
     if is_running {
         vm.execute("cont", Value::Null).await?;
         vm.set_paused_by_daemon(false)?;
     }
     let address = json!({ "addr": { "type": "unix", "data": { "path": socket } } });
     vm.execute("nbd-server-start", address).await?;
-    for disk @ Disk { key, .. } in disks {
+    for (Disk { key, .. }, filter) in disks.iter().zip(&filters) {
         let access = format!("{ACCESS_NODE}{key}");
-        let node = json!({ "driver": "snapshot-access", "node-name": access, "file": disk.filter(vm) });
+        let node = json!({ "driver": "snapshot-access", "node-name": access, "file": filter });
         vm.execute("blockdev-add", node).await?;
         let export =
             json!({ "type": "nbd", "id": access, "node-name": access, "name": key, "writable": false });
         vm.execute("block-export-add", export).await?;
     }
     Ok(exports)
+}
+
+async fn execute_all(vm: &Vm, command: &str, arguments: Vec<Value>) -> Result<(), Error> {
+    for one in arguments {
+        vm.execute(command, one).await?;
+    }
+    Ok(())
 }
 
 /// Adds a sparse fleecing image.
@@ -215,7 +243,18 @@ pub async fn teardown(vm: &Vm) -> Result<(), Error> {
         return Ok(());
     }
     let lower = Vec::from_iter(with_prefix(LOWER_FILTER_NODE).map(|(name, _)| name.to_owned()));
-    if with_prefix(FILTER_NODE).next().is_some() || !lower.is_empty() || has_bitmap_copies {
+    // The job may have ended during the backup, and then no driver takes a disk off the placeholder that a crash has left.
+    let is_inner = |key: &&str| {
+        [INNER_FILTER_NODE, graph::PLACEHOLDER_PREFIX]
+            .iter()
+            .any(|kind| names.contains(&*format!("{kind}{key}")))
+    };
+    let inner = Vec::from_iter(with_prefix(FLEECING_NODE).map(|(_, key)| key).filter(is_inner));
+    if with_prefix(FILTER_NODE).next().is_some()
+        || !inner.is_empty()
+        || !lower.is_empty()
+        || has_bitmap_copies
+    {
         // Fails if the server was never started.
         let _ = vm.execute("nbd-server-stop", Value::Null).await;
     }
@@ -225,6 +264,14 @@ pub async fn teardown(vm: &Vm) -> Result<(), Error> {
     for (filter, key) in with_prefix(FILTER_NODE) {
         set_drive(vm, key, &format!("drive-{key}")).await?;
         vm.execute("blockdev-del", json!({ "node-name": filter })).await?;
+    }
+    if !inner.is_empty() {
+        let doomed = with_prefix(TOP_NODE).chain(with_prefix(INNER_FILTER_NODE));
+        let doomed = doomed.map(|(name, _)| json!({ "node-name": name })).collect();
+        let removed = graph::while_parked(vm, &inner, execute_all(vm, "blockdev-del", doomed));
+        vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
+        // A guest that has shut down cannot be resumed.
+        if vm.status() == "running" { vm.while_paused(removed).await } else { removed.await }?;
     }
     link_lower_filters(vm, &lower, false).await?;
     for filter in lower {

@@ -165,6 +165,14 @@ async fn a_stale_replica_replaces_a_snapshot_whose_name_was_used_again(lab: &Lab
     assert_snapshots(primary, replica, "101", &[("again", 3)]).await;
     let memory = |node| fs::read(path(node, "101/vm-101-memory-again.raw")).expect("the memory is there");
     assert!(memory(primary) == memory(replica), "the copies of the memory differ");
+
+    // A clone of a running VM reads its disk as a backup does.
+    let generation = record(primary, "101").await.generation;
+    qm_line(primary, "clone 101 103 --full 1").await;
+    assert_mark(primary, "103", 4).await;
+    counted(primary, "101", 2).await;
+    write(primary, "101", "virtio0", MARK, 5).await;
+    assert_eq!(record(primary, "101").await.generation, generation, "the copies were compared");
     assert_sound(primary, replica, "101").await;
     destroy(primary, "101").await;
 }

@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    copy, delete_node, failed, local_node, nodes,
+    copy, delete_node, failed, local_top, nodes,
     observe::{is_inactive, is_migration_active, status, top_node},
     power, size,
 };
 use crate::{error::Error, mirror, qmp, vm::Vm};
 
 // These names must not change: a later guestd finds leftovers by them.
-pub(super) const PLACEHOLDER_PREFIX: &str = "replica-parked-";
+pub(crate) const PLACEHOLDER_PREFIX: &str = "replica-parked-";
 const JOB: &str = "replica-switch";
 
 /// How long a migration may take to end after it was cancelled.
@@ -50,8 +50,8 @@ pub async fn attach(vm: &Vm, export: &Endpoint) -> Result<(), Error> {
     for key in vm.replication.keys() {
         vm.send("blockdev-add", export.node(&export.remote_node(&key), &key)).await?;
     }
-    park(vm).await?;
-    unpark(vm).await
+    park(vm, &vm.replication.keys()).await?;
+    unpark(vm, &vm.replication.keys()).await
 }
 
 /// Pauses the VM, and puts its disks on their local volumes alone. A migration, which relies on the replica, is cancelled.
@@ -59,7 +59,7 @@ pub async fn detach(vm: &Vm) -> Result<(), Error> {
     yank(vm).await?;
     let _gate = vm.replication.gate.lock().await;
     cancel_migration(vm).await?;
-    park(vm).await?;
+    park(vm, &vm.replication.keys()).await?;
     super::state_disks::detach(vm).await?;
     for name in nodes(vm).await?.keys().filter(|name| name.starts_with(CONNECTION_PREFIX)) {
         delete_node(vm, name).await?;
@@ -71,7 +71,7 @@ pub async fn detach(vm: &Vm) -> Result<(), Error> {
     }
     vm.replication.read_failures();
     vm.replication.update(|state| (state.export, state.is_broken) = (None, false));
-    unpark(vm).await
+    unpark(vm, &vm.replication.keys()).await
 }
 
 /// Runs `work` while no `quorum` node is above the disks of the paused VM. QEMU creates and deletes a snapshot only in a node
@@ -81,14 +81,35 @@ pub async fn without_quorum<T, E: From<Error>>(
     work: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     let _gate = vm.replication.gate.lock().await;
-    let before = vm.replication.state();
-    if before.export.is_none() {
+    if vm.replication.state().export.is_none() {
         return work.await;
     }
+    rest(vm, &vm.replication.keys(), work).await
+}
+
+/// Runs `work` while the replicated disks of the paused VM, and `more` disks, rest on placeholders. It may add or delete the
+/// [nodes of a backup](crate::fleecing::TOP_NODE) above their local nodes.
+pub(crate) async fn while_parked(
+    vm: &Vm,
+    more: &[&str],
+    work: impl Future<Output = Result<(), Error>>,
+) -> Result<(), Error> {
+    let _gate = vm.replication.gate.lock().await;
+    let mut keys = vm.replication.keys();
+    keys.extend(more.iter().filter(|key| !vm.replication.has_disk(key)).map(ToString::to_string));
+    rest(vm, &keys, work).await
+}
+
+async fn rest<T, E: From<Error>>(
+    vm: &Vm,
+    keys: &[String],
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let was_held = vm.replication.state().is_held;
     // After a failure or a restart of guestd, only the driver may resume the VM, because it repairs the graph first.
     vm.replication.update(|state| state.is_held = true);
     vm.replication.changed.notify_one();
-    park(vm).await?;
+    park(vm, keys).await?;
     let has_flash = super::state_disks::remove_quorum(vm).await?;
     vm.replication.is_parked.store(true, Ordering::Relaxed);
     let done = work.await;
@@ -96,8 +117,8 @@ pub async fn without_quorum<T, E: From<Error>>(
     if has_flash {
         super::state_disks::add_quorum(vm).await?;
     }
-    unpark(vm).await?;
-    vm.replication.update(|state| state.is_held = before.is_held);
+    unpark(vm, keys).await?;
+    vm.replication.update(|state| state.is_held = was_held || state.should_run);
     done
 }
 
@@ -122,7 +143,7 @@ async fn cancel_migration(vm: &Vm) -> Result<(), Error> {
 }
 
 /// Pauses the VM, moves each device to its placeholder, and deletes the `quorum` nodes.
-async fn park(vm: &Vm) -> Result<(), Error> {
+async fn park(vm: &Vm, keys: &[String]) -> Result<(), Error> {
     if is_inactive(&status(vm).await?) {
         return Err(failed(vm, "it is being migrated"));
     }
@@ -132,32 +153,32 @@ async fn park(vm: &Vm) -> Result<(), Error> {
         mirror::cancel(vm, JOB).await?;
     }
     let (devices, nodes) = (vm.send("query-block", Value::Null).await?, nodes(vm).await?);
-    for key in vm.replication.keys() {
+    for key in keys {
         let placeholder = format!("{PLACEHOLDER_PREFIX}{key}");
         if !nodes.contains_key(&placeholder) {
-            let mut node = self::placeholder(size(vm, &nodes, &key)?);
+            let mut node = self::placeholder(size(vm, &nodes, key)?);
             node["node-name"] = placeholder.as_str().into();
             vm.send("blockdev-add", node).await?;
         }
-        let top = top_node(&devices, &key).ok_or_else(|| failed(vm, format!("the disk {key} is missing")))?;
+        let top = top_node(&devices, key).ok_or_else(|| failed(vm, format!("the disk {key} is missing")))?;
         if top != placeholder {
             mirror::switch(vm, JOB, top, &placeholder).await?;
         }
-        if nodes.contains_key(&quorum_node(&key)) {
-            delete_node(vm, &quorum_node(&key)).await?;
+        if nodes.contains_key(&quorum_node(key)) {
+            delete_node(vm, &quorum_node(key)).await?;
         }
     }
     Ok(())
 }
 
 /// Moves each device back: to a new `quorum` node if the VM has an export.
-async fn unpark(vm: &Vm) -> Result<(), Error> {
-    let export = vm.replication.state().export;
-    for key in vm.replication.keys() {
-        let (placeholder, mut top) = (format!("{PLACEHOLDER_PREFIX}{key}"), local_node(&key));
-        if let Some(export) = &export {
-            vm.send("blockdev-add", export.quorum(&key, &top)).await?;
-            top = quorum_node(&key);
+async fn unpark(vm: &Vm, keys: &[String]) -> Result<(), Error> {
+    let (export, nodes) = (vm.replication.state().export, nodes(vm).await?);
+    for key in keys {
+        let (placeholder, mut top) = (format!("{PLACEHOLDER_PREFIX}{key}"), local_top(&nodes, key));
+        if let Some(export) = export.as_ref().filter(|_| vm.replication.has_disk(key)) {
+            vm.send("blockdev-add", export.quorum(key, &top)).await?;
+            top = quorum_node(key);
         }
         mirror::switch(vm, JOB, &placeholder, &top).await?;
         delete_node(vm, &placeholder).await?;

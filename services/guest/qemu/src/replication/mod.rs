@@ -47,7 +47,7 @@ use tokio::sync::{
 use tokio_util::sync::CancellationToken;
 
 pub use self::switch::{check_policy, disable, enable, is_possible};
-use crate::{error::Error, qmp::Qmp, state_file, vm::Vm};
+use crate::{error::Error, fleecing::TOP_NODE, qmp::Qmp, state_file, vm::Vm};
 
 /// The file with [`State`]. It is separate from the run state, which an earlier release would rewrite without it.
 pub const FILE: &str = "replication.json";
@@ -222,7 +222,7 @@ impl Replication {
             let (node, state) = (event.data["node-name"].as_str().unwrap_or_default(), self.state());
             let Some(export) = &state.export else { continue };
             for key in state.disks.keys() {
-                failures.local |= node == local_node(key);
+                failures.local |= node == local_node(key) || node.strip_prefix(TOP_NODE) == Some(key);
                 if node == export.remote_node(key) {
                     failures.replica = true;
                     failures.is_replica_full |= event.data["error"] == "No space left on device";
@@ -257,6 +257,13 @@ impl Replication {
 /// The node of a disk's local volume, which has its bitmaps.
 pub fn local_node(key: &str) -> String {
     format!("drive-{key}")
+}
+
+/// The node through which a disk's writes reach its local volume.
+fn local_top(nodes: &Nodes, key: &str) -> String {
+    Some(format!("{TOP_NODE}{key}"))
+        .filter(|name| nodes.contains_key(name))
+        .unwrap_or_else(|| local_node(key))
 }
 
 /// The description of each block node, by its name.

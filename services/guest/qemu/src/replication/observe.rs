@@ -7,7 +7,7 @@ use replication_core::{
 };
 use serde_json::Value;
 
-use super::{Nodes, State, bitmaps, copy, device, graph, local_node, nodes};
+use super::{Nodes, State, bitmaps, copy, device, graph, local_top, nodes};
 use crate::{error::Error, fleecing, vm::Vm};
 
 /// A VM as its driver sees it.
@@ -71,7 +71,7 @@ fn graph_of(state: &State, devices: &Value, nodes: &Nodes) -> Graph {
     };
     match &state.export {
         _ if nodes.keys().any(|name| name.starts_with(graph::PLACEHOLDER_PREFIX)) => Graph::Broken,
-        None if all(&|key, top| top == local_node(key)) => Graph::Detached,
+        None if all(&|key, top| top == local_top(nodes, key)) => Graph::Detached,
         Some(export)
             if !state.is_broken
                 && state.is_gated()
