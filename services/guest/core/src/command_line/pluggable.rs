@@ -269,7 +269,7 @@ mod tests {
         }
         let slots = Slots::new(2048, 39).unwrap();
         assert!(slots.dimms_for(2100).unwrap_err().ends_with("2048 and 2560 MiB"));
-        assert!(slots.dimms_for(512).unwrap_err().contains("1024 to 123904 MiB"));
+        assert!(slots.dimms_for(512).unwrap_err().contains("1024 to 128000 MiB"));
         assert_eq!([Slots::new(2048, 36), Slots::new(1 << 20, 40)], [None; 2]);
         assert_eq!(Slots::new(2048, 52).unwrap().count(), SLOTS_MAX);
     }
