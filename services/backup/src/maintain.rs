@@ -3,7 +3,7 @@
 use backup_format::index::Index;
 use quorate_backup::{
     ErrorKind,
-    operation::{Check, CopyTo, Forget},
+    operation::{Check, CopyTo, Forget, PROTECTED},
 };
 
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     lock::{Lock, Mode},
     repository::{PACK_REMEDY, Repository},
     restic::{Restic, cause},
-    storage::{Storage, Stored},
+    storage::{History, Storage, Stored},
 };
 
 /// Takes a shared lock, and then loads the blobs that may be reused.
@@ -56,7 +56,21 @@ fn rebuild_index(repository: &Repository, lock: &Lock) -> Result<()> {
 pub(crate) fn forget(storage: &Storage, forget: &Forget) -> Result<()> {
     let repository = &storage.repository(&forget.repository)?;
     let lock = Lock::acquire(repository, Mode::Exclusive)?;
-    let snapshots = select(repository, storage.history(repository)?.snapshots, &forget.ids)?;
+    let History { snapshots, faults } = storage.history(repository)?;
+    // The unreadable snapshot may be the revision that protects a backup.
+    if let Some(fault) = faults.first() {
+        return Err(ErrorKind::Damaged.error(format!("{fault}; no backup is removed while that file exists")));
+    }
+    let snapshots = select(repository, snapshots, &forget.ids)?;
+    // The caller's listing is older than the lock, and a backup may have been protected since.
+    let current = History { snapshots: snapshots.clone(), faults: Vec::new() }.current();
+    let is_protected =
+        |stored: &&Stored| stored.snapshot.labels.get(PROTECTED).is_some_and(|value| !value.is_empty());
+    if let Some(stored) = current.iter().find(is_protected) {
+        let message =
+            format!("snapshot {} of {repository} is protected, so no backup was removed", stored.id);
+        return Err(ErrorKind::Denied.error(message));
+    }
     let gateway = Gateway::start(repository, Access::Remove(&lock), View::Real)?;
     if !snapshots.is_empty() {
         let restic = Restic::new(&gateway, &[], &["forget", "--quiet"])

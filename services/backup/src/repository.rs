@@ -132,7 +132,10 @@ impl Repository {
             || (),
             |(), (id, _)| {
                 let packs = match self.document(Kind::Index, *id, index::BYTES_MAX, index::parse) {
-                    Err(error) if is_loss(&error) => return Ok(faults.lock().push(error)),
+                    Err(error) if is_loss(&error) => {
+                        faults.lock().push(error);
+                        return Ok(());
+                    }
                     result => result?,
                 };
                 for pack in packs {

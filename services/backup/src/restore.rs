@@ -68,7 +68,7 @@ fn restore_disk(contents: &Contents, meter: &Meter, target: &DiskTarget) -> Resu
     let nbd = connect(&target.name, &target.export, image.bytes)?;
     let (export_bytes, mut pipeline) = (nbd.bytes(), nbd.pipeline());
     if !target.is_zeroed {
-        for range in zero_ranges(image, &is_zero).chain([image.bytes..export_bytes]) {
+        for range in zero_ranges(image, &is_zero).chain(std::iter::once(image.bytes..export_bytes)) {
             for offset in range.clone().step_by(ZEROING_BYTES as usize) {
                 meter.admit(0)?;
                 pipeline

@@ -5,7 +5,7 @@ use std::{fs, process::Command, sync::mpsc, thread};
 use backup_worker::Job;
 use quorate_backup::{
     Backup, ErrorKind, Event,
-    operation::{Check, CopyTo, Dump, Forget, List, ReadTexts, Relabel, Serve},
+    operation::{Check, CopyTo, Dump, Forget, List, PROTECTED, ReadTexts, Relabel, Serve},
 };
 use rand::RngExt as _;
 
@@ -131,7 +131,7 @@ fn every_backup_of_a_random_history_equals_the_disk_of_its_time() {
 }
 
 #[test]
-fn labels_change_and_copies_keep_the_id() {
+fn labels_change_and_protect_and_copies_keep_the_id() {
     if !has_programs() {
         return;
     }
@@ -158,6 +158,13 @@ fn labels_change_and_copies_keep_the_id() {
     other.ok(Check { repository: VM.into(), read_data: true });
 
     assert_eq!(guest.back_up(&site).disks[0].full_read, None, "the token survives the change");
+    let protect = |value: Option<&str>| {
+        let labels = [(PROTECTED.into(), value.map(String::from))].into();
+        site.ok(Relabel { backup: backup.reference.clone(), labels })
+    };
+    protect(Some("1"));
+    assert_eq!(site.run(forget(&[&backup])).unwrap_err().kind, ErrorKind::Denied);
+    protect(None);
     site.ok(forget(&[&backup]));
     assert_eq!(site.files("snapshots").len(), 1, "all revisions are gone");
     assert_eq!(site.run(forget(&[&backup])).unwrap_err().kind, ErrorKind::NotFound);

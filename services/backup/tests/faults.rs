@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command, thread};
 
 use quorate_backup::{
     ErrorKind,
-    operation::{Check, Connect, List},
+    operation::{Check, Connect, Forget, List},
 };
 use test_support::skip::not_tested;
 
@@ -96,6 +96,9 @@ fn a_backup_after_any_other_damage_is_complete() {
     }
     let listing = site.ok(List::default());
     assert_eq!((listing.backups.len(), listing.faults.len()), (1, 4));
+    let ids = vec![listing.backups[0].reference.id.clone()];
+    let error = site.run(Forget { repository: VM.into(), ids, prune: false }).unwrap_err();
+    assert!(error.message.contains("no backup is removed"), "{error}");
     fs::remove_file(site.path(&format!("store/{VM}/config"))).unwrap();
     assert!(guest.try_back_up(&site).unwrap_err().message.contains("has snapshots, but no file config"));
 }

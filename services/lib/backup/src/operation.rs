@@ -285,6 +285,9 @@ pub struct Relabel {
     pub labels: BTreeMap<String, Option<String>>,
 }
 
+/// The label that, with any value but the empty one, makes [`Forget`] reject a backup.
+pub const PROTECTED: &str = "protected";
+
 /// Removes backups with stock restic.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Forget {
