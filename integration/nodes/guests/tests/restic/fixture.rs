@@ -170,7 +170,7 @@ pub(super) struct Model(pub(super) Vec<u8>);
 impl Model {
     /// Gives the stopped VM that disk.
     pub(super) async fn attach(node: &Node, format: &str) -> Self {
-        qm_line(node, &format!("set 100 --scsi0 local:0.015625,format={format} --boot order=virtio0")).await;
+        qm_line(node, &format!("set 100 --scsi0 local:0.015,format={format} --boot order=virtio0")).await;
         let mut model = Self(vec![0; 16 * MIB]);
         model.write_offline(node, (0, 12 * MIB), 0xa5).await;
         model

@@ -85,6 +85,7 @@ async fn a_container_comes_back_with_its_owners_links_and_volumes() {
     let volumes = ["--unprivileged", "1", "--mp0", "local:0.016,mp=/data", "--mp1", "local:0.016,mp=/old"];
     containers::create(node, "101", &volumes).await;
     containers::pct(node, &["start", "101"]).await;
+    ok(node, "pct exec 101 -- /bin/busybox --install -s /bin").await;
     let fill = "echo kept >/data/a; chown 33:34 /data/a; chmod 640 /data/a; ln /data/a /data/b; ln -s a /data/c; \
         echo gone >/tmp/x; echo gone >/data/x.log; echo detached >/old/d";
     containers::sh(node, "101", fill).await;
