@@ -151,7 +151,9 @@ impl Saving {
             let Increment { volume, token, changes } = increments.remove(&key).unwrap_or_else(|| Increment {
                 volume: String::new(),
                 token: None,
-                changes: Changes::Unknown("changes of this kind of disk are not tracked".to_owned()),
+                changes: Changes::Unknown(
+                    "changes are not tracked for this kind of disk, or without image locks".to_owned(),
+                ),
             });
             self.save.disks.push(DiskSource {
                 name: key,

@@ -205,8 +205,8 @@ function removeStorage(name: string): void {
       <>
         <p>
           Its data stays, but guests and backup jobs can no longer use it on any node. Its stored password or keyring is
-          deleted, and adding it again takes a host's root password. Encrypted backups cannot be read without their
-          password.
+          deleted, and adding it again takes a host's root password. The password of encrypted backups is kept in
+          /etc/pve/priv/storage.
         </p>
         <StorageUsers name={name} />
       </>

@@ -195,7 +195,11 @@ impl Tracker {
         let is_tracked = |key: &String| {
             (Slot::of(key).is_some() || references::is_unused_key(key)) && !transient.contains(key)
         };
-        let disks = disks.iter().filter(|disk| is_tracked(&disk.key));
+        // Without image locks, a second VM may write to the volume, which this one's bitmap does not see.
+        let storages = self.registry.storages.storage_config().await.unwrap_or_default();
+        let has_one_writer =
+            |volume: &VolumeId| storages.get(volume.storage()).is_some_and(|entry| entry.locks_images());
+        let disks = disks.iter().filter(|disk| is_tracked(&disk.key) && has_one_writer(&disk.volume));
         let (id, disks) =
             (random_id(), BTreeMap::from_iter(disks.map(|disk| (disk.key.clone(), disk.volume.clone()))));
         let watched = match &vm {

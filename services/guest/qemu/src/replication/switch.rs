@@ -59,8 +59,8 @@ pub async fn disable(vm: &Vm) -> Result<(), Error> {
     vm.update_hardware(|hardware| hardware.is_replicable = true)?;
     bitmaps::replace(vm, None).await?;
     let _gate = vm.replication.gate.lock().await;
-    // A backup restores the action when it ends.
-    if !fleecing::is_active(&nodes(vm).await?) {
+    // A backup restores the action when it ends, and the bitmaps of backups are read after a shutdown.
+    if !fleecing::is_active(&nodes(vm).await?) && !vm.run_state().tracks_changes {
         vm.send("set-action", json!({ "shutdown": "poweroff" })).await?;
     }
     let path = vm.directory.join(FILE);

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use guest_core::archive::Name;
+pub use quorate_backup::operation::PROTECTED;
 use quorate_backup::{
     Backup, ErrorKind, Event, Operation, Place, Secret, Target, Worker,
     operation::{Connect, Forget, List, Relabel},
@@ -23,8 +24,6 @@ use crate::{Error, OnlineStorage, Storages};
 pub const NAME: &str = "name";
 /// The label with its notes.
 pub const NOTES: &str = "notes";
-/// The label that keeps it from being pruned or deleted.
-pub const PROTECTED: &str = "protected";
 
 /// A `restic` storage that was online when it was looked up.
 #[derive(Debug, Clone)]
@@ -223,14 +222,19 @@ impl Vault {
 
     /// Deletes backups of one repository, and frees their space.
     pub async fn delete(&self, backups: &[&Stored]) -> Result<(), Error> {
-        let Some(first) = backups.first() else { return Ok(()) };
+        self.try_delete(backups).await?.map_err(|error| self.failed(error))
+    }
+
+    /// Like [`Self::delete`], with the worker's own error.
+    pub async fn try_delete(&self, backups: &[&Stored]) -> Result<Result<(), quorate_backup::Error>, Error> {
+        let Some(first) = backups.first() else { return Ok(Ok(())) };
         assert!(backups.iter().all(|one| one.repository() == first.repository()), "they are of one guest");
         if let Some(protected) = backups.iter().find(|one| one.is_protected()) {
             let reason = "the backup is protected; to delete it, first remove its protection".to_owned();
             return Err(Error::VolumeFailed { volume: self.volume_id(protected.name), reason });
         }
         let ids = backups.iter().map(|one| one.backup.reference.id.clone()).collect();
-        self.run(Forget { repository: first.repository().to_owned(), ids, prune: true }).await
+        self.request(Forget { repository: first.repository().to_owned(), ids, prune: true }).await
     }
 }
 

@@ -10,6 +10,7 @@ use quorate_formats::{
     storage::{
         StorageConfig, StorageKind,
         edit::{self, Change, EditError},
+        restic,
     },
 };
 use quorate_proto::guest::v1::{ConfigEntry, GetStorageConfigResponse, StorageDefinition};
@@ -111,10 +112,23 @@ impl Storages {
 
     /// Removes a definition. Returns warnings about what still refers to it.
     pub async fn remove_storage(&self, name: &str) -> Result<Vec<String>, Error> {
-        let warnings = self.users_of_storage(name).await?;
+        let mut warnings = self.users_of_storage(name).await?;
+        warnings.extend(self.keep_password(name).await?);
         self.change_storage(name, Change::Remove, "", None).await?;
         self.node.cluster_log(Priority::Info, format!("storage '{name}' was removed")).await;
         Ok(warnings)
+    }
+
+    /// Copies the password of a `restic` storage that is about to be removed, because its backups are lost with the last copy.
+    async fn keep_password(&self, name: &str) -> Result<Option<String>, Error> {
+        let is_restic = self.storage_entry(name).await.is_ok_and(|entry| entry.kind() == StorageKind::Restic);
+        let path = restic::password_path(name);
+        let Some(file) = self.node.store.get(&path).await?.filter(|_| is_restic) else { return Ok(None) };
+        let kept = format!("{path}.removed-{}", file.version);
+        self.node.store.put(&kept, file.content, None).await?;
+        Ok(Some(format!(
+            "the backups on '{name}' still need their password, which is kept in /etc/pve/{kept}"
+        )))
     }
 
     async fn users_of_storage(&self, name: &str) -> Result<Vec<String>, Error> {
@@ -207,6 +221,18 @@ mod tests {
     fn entries(text: &str) -> Vec<ConfigEntry> {
         let pairs = text.split(';').filter_map(|pair| pair.split_once(' '));
         pairs.map(|(key, value)| ConfigEntry { key: key.to_owned(), value: value.to_owned() }).collect()
+    }
+
+    #[tokio::test]
+    async fn the_password_of_encrypted_backups_outlives_their_storage() {
+        let configd = crate::testing::FakeStore::default();
+        configd.put("storage.cfg", "restic: vault\n\trepository /vault\n");
+        configd.put("priv/storage/vault.pw", "password=secret\n");
+        let (_root, storages) = crate::testing::storages("hp1", &configd);
+        let warnings = storages.remove_storage("vault").await.unwrap();
+        let kept = warnings[0].split_once("/etc/pve/").unwrap().1;
+        assert_eq!(configd.text(kept).unwrap(), "password=secret\n");
+        assert_eq!(configd.text("priv/storage/vault.pw"), None);
     }
 
     #[tokio::test]

@@ -3,6 +3,7 @@
 use guest_core::archive::{Name, Retention};
 use guestd_registry::task::ProgressSink;
 use guestd_volumes::{Vault, content::vault::Stored};
+use quorate_backup::ErrorKind;
 use quorate_formats::guest::VmConfig;
 use quorate_proto::guest::v1::PruneMark;
 
@@ -47,7 +48,12 @@ pub(crate) async fn apply(
     (keep, is_from_defaults): (Option<Retention>, bool),
 ) -> Result<(), Error> {
     let Some(keep) = keep else { return Ok(()) };
-    let mut backups = vault.list(Some((new.kind, new.vmid))).await?;
+    let (mut backups, faults) = vault.survey(Some((new.kind, new.vmid))).await?;
+    // An unreadable snapshot may be the one that protects a backup.
+    if let Some(fault) = faults.first() {
+        progress.warn(&format!("no backup is pruned until this is corrected: {fault}"));
+        return Ok(());
+    }
     backups.retain(|one| one.repository() == repository);
     let marks = mark(&backups, backups.iter().find(|one| one.name == new), &keep);
     let marked =
@@ -66,7 +72,14 @@ pub(crate) async fn apply(
             ));
         }
     }
-    vault.delete(&removed).await?;
+    match vault.try_delete(&removed).await? {
+        // A long restore holds the lock, and the next backup prunes these too.
+        Err(error) if error.kind == ErrorKind::Locked => {
+            progress.warn(&format!("no backup is pruned this time: {error}"));
+            return Ok(());
+        }
+        deleted => deleted.map_err(|error| vault.failed(error))?,
+    }
     removed.iter().for_each(|one| progress.log(format!("pruned old backup '{}'", one.name)));
     Ok(())
 }
