@@ -242,10 +242,10 @@ async fn verify_finds_a_damaged_replica_and_no_other_difference(lab: &Lab) {
 
     for is_stopped in [false, true] {
         if is_stopped {
-            qm_line(first, "stop 103").await;
-            run_ok(second, "pvesr", &["verify", "103-0"]).await;
             // The replica must not catch up before the last check.
             run_ok(first, "pvesr", &words("update 103-0 --rate 0.001")).await;
+            qm_line(first, "stop 103").await;
+            run_ok(second, "pvesr", &["verify", "103-0"]).await;
         }
         let generation = record(first, "103").await.generation;
         damage();
