@@ -41,6 +41,8 @@ pub(super) enum Condition {
     Any(Vec<(String, &'static [Privilege])>),
     /// Every privilege on every path.
     Administrator,
+    /// One privilege on every path.
+    Everywhere(Privilege),
     /// `Sys.Modify` on `/`, to override the restriction that the string describes.
     Override(String),
     /// A condition that the caller may not expect, with a clause that explains it.
@@ -65,6 +67,7 @@ impl Condition {
     pub(super) fn is_met(&self, permissions: &Permissions) -> bool {
         match self {
             Self::Administrator => permissions.everywhere() == Privileges::ALL,
+            Self::Everywhere(privilege) => permissions.everywhere().contains(*privilege),
             Self::Override(_) => permissions.has("/", Privilege::SysModify),
             Self::Explained(condition, _) => condition.is_met(permissions),
             Self::Any(choices) => choices.iter().any(|(path, privileges)| {
@@ -78,6 +81,7 @@ impl Condition {
     fn describe(&self) -> (String, String) {
         match self {
             Self::Administrator => ("/".to_owned(), "Administrator".to_owned()),
+            Self::Everywhere(privilege) => ("/".to_owned(), privilege.to_string()),
             Self::Override(_) => ("/".to_owned(), Privilege::SysModify.to_string()),
             Self::Explained(condition, _) => condition.describe(),
             Self::Any(choices) => {
@@ -256,7 +260,7 @@ impl Requirements {
         let error = caller.lacks(method, &path, privilege);
         Err(match condition {
             Condition::Override(cause) | Condition::Explained(_, cause) => error.context(cause),
-            Condition::Any(_) | Condition::Administrator => error,
+            Condition::Any(_) | Condition::Administrator | Condition::Everywhere(_) => error,
         })
     }
 }

@@ -25,7 +25,7 @@ use super::{
         by_request, cluster, cluster_all, guest, list, node, on_path, only, open, read_file, storage, watch,
         write_file,
     },
-    requirements::{Requirements, node_path},
+    requirements::{Condition, Requirements, node_path},
     volumes::{self, USE_STORAGE},
 };
 
@@ -363,9 +363,13 @@ fn guest_services(table: &mut Table) {
         .add("SetBackupJob", by_request(Manage, SET_JOB, guests::set_backup_job))
         .add(
             "SetSnapshotJob QueueSnapshotJob",
-            by_request(Manage, "`Sys.Modify` and `VM.Snapshot` on `/`", |(): (), required| {
+            by_request(Manage, "`Sys.Modify` on `/`, and `VM.Snapshot` on every path", |(): (), required| {
                 required.on("/", &[SysModify]);
-                required.on("/", &[VmSnapshot]);
+                let clause = "a snapshot job can reach any guest, so it needs that privilege on every path";
+                required.add(Condition::Explained(
+                    Box::new(Condition::Everywhere(VmSnapshot)),
+                    clause.to_owned(),
+                ));
             }),
         )
         .add("DeleteBackupJob DeleteSnapshotJob", cluster(Manage, &[SysModify]))

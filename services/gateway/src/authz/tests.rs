@@ -391,6 +391,21 @@ async fn a_field_that_implies_another_call_requires_its_privileges() {
     checker.expect("MigrationService/Migrate", request, missing).await;
 }
 
+#[test]
+fn a_snapshot_job_needs_the_privilege_on_every_guest() {
+    for (acl, is_allowed) in [
+        ("acl:1:/:al@pve:Jobs:", true),
+        ("acl:0:/:al@pve:Jobs:", false),
+        ("acl:1:/:al@pve:Jobs:\nacl:1:/vms/100:al@pve:NoAccess:", false),
+    ] {
+        let text = format!("user:al@pve:1:0::::::\nrole:Jobs:Sys.Modify,VM.Snapshot:\n{acl}\n");
+        let caller = user(AccessControl::parse(text.as_bytes()).permissions("al@pve"));
+        let name = "BackupJobService/SetSnapshotJob";
+        let required = entry(name).requirements(Vec::new().into(), "n1", &caller).unwrap();
+        assert_eq!(required.check(&caller, name).is_ok(), is_allowed, "{acl}");
+    }
+}
+
 #[tokio::test]
 async fn ha_creates_or_moves_a_replica_only_for_a_user_who_may_replicate_the_vm() {
     const ADD: &str = "HA would replicate the VM's local disks, unless you add it with '--replica none'";

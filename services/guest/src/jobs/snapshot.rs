@@ -23,8 +23,14 @@ use crate::{checks::access::Access, error::Error, guests::Guests, ops::snapshot}
 /// Takes a guest's snapshot, and then prunes the job's earlier ones.
 pub(super) async fn run(guests: Arc<Guests>, id: RunId, options: SnapshotOptions) -> Ending {
     let name = snapshots::name(&id.job, Timestamp::now().as_second(), &TimeZone::system());
-    if let Err(ending) = take(&guests, &id, &name, options).await {
-        return ending;
+    match take(&guests, &id, &name, options).await {
+        Ok(()) => {}
+        Err(failed @ Ending::Failed(_)) => {
+            // A lower retention must free a storage that is too full for the next snapshot. Each deletion reports to its task.
+            let _ = prune(&guests, &id, &name, options).await;
+            return failed;
+        }
+        Err(ending) => return ending,
     }
     match prune(&guests, &id, &name, options).await {
         // Even a lock is final here, because another attempt would take another snapshot.
