@@ -30,8 +30,6 @@ const PROGRAM: &str = "qemu-storage-daemon";
 pub const FILE: &str = "export.json";
 /// How long a killed process may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the flush before a kill may take.
-const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a command may take. The deletion of a snapshot reads all its tables.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 // These names must not change: a later guestd finds the socket and the nodes by them.
@@ -286,12 +284,12 @@ impl Export {
         self.execute(command, json!({ "device": key, "name": name })).await.map(|_| true)
     }
 
-    /// Kills the process, and waits until it can no longer write.
-    pub async fn end(&self) -> Result<(), String> {
+    /// Kills the process, and waits until it can no longer write. Its qcow2 images get `flush_limit` for a flush first.
+    pub async fn end(&self, flush_limit: Duration) -> Result<(), String> {
         let pid = self.process.pid();
         // A write to a new cluster of a qcow2 image would be lost with the cached tables, although it was acknowledged.
         if let Some(own) = self.description.as_ref().filter(|_| self.has_qcow2())
-            && let Err(cause) = client::flush(&own.endpoint, &own.keys, LAST_FLUSH_TIMEOUT).await
+            && let Err(cause) = client::flush(&own.endpoint, &own.keys, flush_limit).await
         {
             tracing::warn!(pid, cause, "cannot flush an export before it is killed");
         }

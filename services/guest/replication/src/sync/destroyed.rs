@@ -3,8 +3,6 @@
 //! The deletion leaves an empty file `NODE.VMID.FIRST_GENERATION` for that node. A missing guest alone proves nothing: after a
 //! restore of the config store, the replica may be the only copy.
 
-use std::collections::BTreeSet;
-
 use guestd_registry::Registry;
 use quorate_client::{Priority, Transaction};
 use quorate_formats::{guest::references, paths::REPLICATION};
@@ -59,7 +57,7 @@ pub(super) async fn delete_replica(driver: &Driver) -> Result<()> {
             for id in owned.volumes.iter().filter(|id| !named.iter().any(|one| one.text == **id)) {
                 volumes::free(registry, id).await?;
             }
-            snapshots::discard(driver, &BTreeSet::new(), &export).await?;
+            snapshots::discard(driver, None, &export).await?;
             local::forget(registry, vmid).await?;
             driver.announce(Priority::Info, "the replica of the destroyed guest was deleted");
         }

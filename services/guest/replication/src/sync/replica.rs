@@ -32,6 +32,10 @@ use crate::{
 
 /// How long the flush before a stamp may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the flush of a qcow2 image may take before its export is killed. The bitmap lists what the replica then loses.
+const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same after a promotion, when no other copy has those writes.
+const PROMOTION_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time in which a primary detaches a replica that has announced its shutdown.
 const DETACH_TIME: Duration = Duration::from_secs(1);
 
@@ -72,15 +76,19 @@ fn volume_ids(export: &Export) -> Vec<String> {
 
 /// Ends the export, if there is one, and records the state in which it leaves the copy.
 pub(super) async fn end(registry: &Registry, vmid: Vmid, export: &mut ExportLock<'_>) -> Result<()> {
-    if let Some(ended) = kill(vmid, export).await? {
+    // Unless another node is known to be the primary, the guest may be about to boot from this copy.
+    let is_promoted = export.is_some()
+        && !matches!(store::sync_record(registry, vmid, Read::Local).await, Ok(Some(it)) if it.value.primary != registry.node);
+    let flush_limit = if is_promoted { PROMOTION_FLUSH_TIMEOUT } else { LAST_FLUSH_TIMEOUT };
+    if let Some(ended) = kill(vmid, export, flush_limit).await? {
         witness::after_export(registry, vmid, volume_ids(&ended)).await;
     }
     Ok(())
 }
 
-async fn kill(vmid: Vmid, export: &mut ExportLock<'_>) -> Result<Option<Export>> {
+async fn kill(vmid: Vmid, export: &mut ExportLock<'_>, flush_limit: Duration) -> Result<Option<Export>> {
     if let Some(running) = export.as_ref() {
-        running.end().await.map_err(|cause| failed(vmid, cause))?;
+        running.end(flush_limit).await.map_err(|cause| failed(vmid, cause))?;
     }
     Ok(export.take())
 }
@@ -296,7 +304,7 @@ pub(super) async fn open(
     }
     for step in plan.steps {
         let Step::Start(core::Export { id, volumes, .. }) = step else {
-            kill(vmid, &mut export).await?;
+            kill(vmid, &mut export, LAST_FLUSH_TIMEOUT).await?;
             continue;
         };
         let started = Export::start(&directory(registry, vmid), address, id.0, &disks, volumes).await;

@@ -14,7 +14,10 @@ use guestd_qemu::{
 };
 use guestd_registry::Registry;
 use quorate_daemon::{client::deadline, clock::since_boot};
-use quorate_formats::guest::VolumeId;
+use quorate_formats::guest::{
+    VmConfig, VolumeId,
+    state_disk::{self, EFI, TPM},
+};
 use quorate_proto::guest::v1::{self as api, WriteReplicaStateRequest as Part};
 use quorate_types::Vmid;
 use replication_core::{Record, State};
@@ -22,7 +25,7 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use super::{CALL_TIMEOUT, client, driver::Driver, flash, other_node, peer_error, replica};
-use crate::{Error, Replication, Result, error::failed};
+use crate::{Error, Replication, Result, error::failed, store};
 
 /// The head of a volume that holds the state. The rest is the storage's rounding.
 const BYTES_MAX: u64 = 8 << 20;
@@ -123,6 +126,23 @@ impl Destination<'_> {
         let written = client(self.registry, node)?.write_replica_state(request).await;
         written.map(drop).map_err(|status| peer_error(vmid, node, status))
     }
+}
+
+/// Whether release 0.2.1 would refuse to start the VM from its replica: it has a state disk, and its job lacks `async-efi-tpm`.
+pub(super) async fn needs_new_release(
+    registry: &Registry,
+    vmid: Vmid,
+    record: &Record,
+    config: &VmConfig,
+) -> Result<bool> {
+    let mut volumes = [EFI, TPM].into_iter().filter_map(|key| state_disk::of(config, key).ok().flatten());
+    if !volumes.any(|(volume, _)| record.volumes.contains(&volume.without_base().to_string())) {
+        return Ok(false);
+    }
+    let jobs = store::parsable_jobs(registry).await?.map(|jobs| jobs.value.definitions()).unwrap_or_default();
+    let mut settings =
+        jobs.iter().filter(|job| job.id.is_some_and(|id| id.vmid == vmid)).flat_map(|job| &job.settings);
+    Ok(!settings.any(|(key, value)| key == "async-efi-tpm" && value == "1"))
 }
 
 /// The time of the last write to a volume's file or device. `path` caches its location.

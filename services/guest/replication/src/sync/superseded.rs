@@ -49,9 +49,9 @@ pub(super) async fn delete_copy(driver: &Driver) -> Result<Copy> {
         return Ok(Copy::Kept);
     }
     let node = &registry.node;
-    snapshots::discard(driver, &found.keys().cloned().collect(), &export).await?;
+    snapshots::discard(driver, Some(&found.keys().cloned().collect()), &export).await?;
     for id in found.keys() {
-        if registry.storages.native_snapshots(&id.parse()?).await?.is_empty() {
+        if snapshots::names(registry, &id.parse()?).await?.is_empty() {
             volumes::free(registry, id).await?;
             driver.announce(Priority::Info, &format!("its former replica {id} on node '{node}' was deleted"));
         } else {

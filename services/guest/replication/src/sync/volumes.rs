@@ -226,7 +226,7 @@ pub(super) async fn remove(
     }
     let reusable = reusable(registry, vmid, &record).await?;
     if request.end_job && !is_diverged && !ids.is_empty() {
-        let discarded = snapshots::discard(&driver, &BTreeSet::new(), &export).await;
+        let discarded = snapshots::discard(&driver, None, &export).await;
         left_over.extend(discarded.err().map(|error| format!("the memory of a snapshot: {}", chain(&error))));
     }
     for id in &ids {

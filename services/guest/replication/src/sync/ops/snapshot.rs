@@ -61,8 +61,10 @@ impl Change {
             change.suspension = Some(control::suspend(&driver).await?);
         }
         if !sync::has_qemu(registry, vmid) {
+            let mut export = driver.export().await;
+            // After a takeover, the export may still have the images open.
+            sync::replica::end(registry, vmid, &mut export).await?;
             // A snapshot inside a file would look like another program's write.
-            let export = driver.export().await;
             witness::review(&driver, &record, &export).await?;
             change.was_unchanged = witness::is_unchanged(registry, vmid).await;
             witness::remove(registry, vmid, &export).await?;
@@ -139,6 +141,9 @@ impl Change {
             {
                 self.defer(&driver, &record, name, &chain(&error)).await?;
             }
+        }
+        if self.suspension.is_none() {
+            Ledger::share(&driver.registry, driver.vmid, &parts).await?;
         }
         Ok(())
     }

@@ -54,6 +54,8 @@ pub(super) struct Entry {
     identity: String,
     /// An entry is written before its part, so that a crash leaves nothing unlisted.
     pub(super) is_complete: bool,
+    /// The other node is known to have had this part too, so it is not the only copy.
+    pub(super) is_shared: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +102,8 @@ impl Ledger {
         let ids: BTreeSet<String> = parts.iter().map(|part| part.volume.clone()).collect();
         let found = local::identity(registry, &ids).await?;
         let entry = |part: &Part| {
-            Some(Entry { part: part.clone(), identity: found.get(&part.volume)?.clone(), is_complete })
+            let identity = found.get(&part.volume)?.clone();
+            Some(Entry { part: part.clone(), identity, is_complete, is_shared: false })
         };
         Ok(parts.iter().filter_map(entry).collect())
     }
@@ -121,6 +124,20 @@ impl Ledger {
         Self::update(registry, vmid, |ledger| entries.into_iter().for_each(|entry| ledger.put(entry)))
             .await
             .map(drop)
+    }
+
+    /// Notes that the other node has these parts too.
+    pub(in crate::sync) async fn share(registry: &Registry, vmid: Vmid, parts: &[Part]) -> Result<()> {
+        let share = |ledger: &mut Self| {
+            ledger.entries.iter_mut().for_each(|entry| entry.is_shared |= parts.contains(&entry.part));
+        };
+        Self::update(registry, vmid, share).await.map(drop)
+    }
+
+    /// Lists parts that the replica has completed for its primary.
+    pub(super) async fn note_received(registry: &Registry, vmid: Vmid, parts: &[Part]) -> Result<()> {
+        Self::note(registry, vmid, parts, true).await?;
+        Self::share(registry, vmid, parts).await
     }
 
     /// Lists those of these existing parts whose place has no entry. Returns the parts that are not contradicted.
@@ -155,7 +172,7 @@ mod tests {
     fn the_file_is_read_and_written_in_format_1_and_tells_snapshots_of_one_name_apart() {
         let text = concat!(
             r#"{"format_version":1,"entries":[{"part":{"volume":"zfs:vm-100-disk-0","name":"a","time":7,"is_whole":false},"#,
-            r#""identity":"guid","is_complete":true}]}"#
+            r#""identity":"guid","is_complete":true,"is_shared":false}]}"#
         );
         let ledger: Ledger = Format::V1.parse(FILE, text.as_bytes()).unwrap();
         assert_eq!(serde_json::to_string(&Format::V1.marked(&ledger)).unwrap(), text);

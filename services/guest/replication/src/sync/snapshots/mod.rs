@@ -92,7 +92,7 @@ pub(super) async fn parts(
 }
 
 /// The names of a volume's snapshots, oldest first; none if it is missing.
-async fn names(registry: &Registry, volume: &VolumeId) -> Result<Vec<String>> {
+pub(super) async fn names(registry: &Registry, volume: &VolumeId) -> Result<Vec<String>> {
     let listed = match volume.format() {
         Format::Qcow2 => {
             registry.storages.with_plugin(volume, |plugin, volume| plugin.snapshots(volume)).await
@@ -185,16 +185,33 @@ pub(super) async fn survey(
     });
     let has_qcow2 =
         record.volumes.iter().any(|id| id.parse().is_ok_and(|id: VolumeId| id.format() == Format::Qcow2));
-    if listed.is_empty() && !has_qcow2 {
+    let needs_upgrade = super::state_disks::needs_new_release(registry, vmid, record, config).await?;
+    if listed.is_empty() && !has_qcow2 && !needs_upgrade {
         return Ok(Survey::default());
     }
     let covered = Vec::from_iter(listed.iter().filter(|part| is_covered(record, part)).cloned());
     let offered = Ledger::adopt(registry, vmid, &existing(registry, &covered).await?).await?;
     let Some(held) = held(registry, vmid, record).await? else {
+        if needs_upgrade && !has_qcow2 {
+            let cause = format!(
+                "node '{}' could not start a VM with UEFI variables or a TPM; upgrade it",
+                record.replica
+            );
+            return Err(failed(vmid, cause));
+        }
         // That release would write to a qcow2 image as if it were raw.
         let cause = format!("node '{}' cannot hold a replica of a qcow2 image; upgrade it", record.replica);
-        return if has_qcow2 { Err(failed(vmid, cause)) } else { Ok(Survey::default()) };
+        if has_qcow2 {
+            return Err(failed(vmid, cause));
+        }
+        let found = super::inspect_peer(registry, vmid, &record.replica, false).await?.volumes;
+        let has = |part: &Part| {
+            found.iter().any(|it| it.volume_id == part.volume && it.snapshots.contains(&part.name))
+        };
+        let missing = listed.into_iter().filter(|part| !has(part)).map(|part| part.name).collect();
+        return Ok(Survey { missing, ..Survey::default() });
     };
+    Ledger::share(registry, vmid, &held).await?;
     let is_missing = |part: &&Part| {
         if is_covered(record, part) { offered.contains(part) && !held.contains(part) } else { true }
     };

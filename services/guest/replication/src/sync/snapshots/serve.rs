@@ -110,29 +110,48 @@ pub(in crate::sync) async fn prune(driver: &Driver, record: &Record, export: &Ex
 /// Lets a current replica delete the parts whose deletion it has missed. Any other does that before its resync.
 pub(in crate::sync) async fn tidy(driver: &Driver, record: &Record) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
-    if record.replica != registry.node
-        || record.state != State::Current
-        || !Ledger::exists(registry, vmid).await?
-    {
+    if record.replica != registry.node || record.state != State::Current {
+        return Ok(());
+    }
+    if !Ledger::exists(registry, vmid).await? && config(driver).await?.snapshots().next().is_none() {
         return Ok(());
     }
     let export = driver.export().await;
     let record = replica::authorize(registry, vmid, &record.primary, record.generation).await?;
+    adopt_unlisted(driver, &record).await?;
     if record.state == State::Current { prune(driver, &record, &export).await } else { Ok(()) }
 }
 
-/// Deletes the volumes that snapshots have for themselves, and the snapshots in `disks`, when this node gives up its copy.
+/// Lists the snapshots of a current replica from release 0.2.1, which has no ledger. That release took a snapshot only after the
+/// replica had deleted any other of that name.
+async fn adopt_unlisted(driver: &Driver, record: &Record) -> Result<()> {
+    let (registry, vmid) = (&driver.registry, driver.vmid);
+    if record.state == State::Current && !Ledger::exists(registry, vmid).await? {
+        let mut parts = listed(vmid, &config(driver).await?);
+        parts.retain(|part| !part.is_whole && is_covered(record, part));
+        Ledger::adopt(registry, vmid, &existing(registry, &parts).await?).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the volumes that snapshots have for themselves, when this node gives up its copy. If another node has replaced it, these
+/// are the `superseded` disks: their snapshots are deleted too, but no part that may be the only copy.
 pub(in crate::sync) async fn discard(
     driver: &Driver,
-    disks: &BTreeSet<String>,
+    superseded: Option<&BTreeSet<String>>,
     export: &ExportLock<'_>,
 ) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     let named = references::all(&store::local_config(registry, vmid).await?.unwrap_or_default());
     for entry in Ledger::read(registry, vmid).await?.entries {
         let part = &entry.part;
-        if (part.is_whole || disks.contains(&part.volume)) && !named.iter().any(|one| one.text == part.volume)
-        {
+        let is_due = match superseded {
+            Some(disks) => {
+                (entry.is_shared || !entry.is_complete) && (part.is_whole || disks.contains(&part.volume))
+            }
+            None => part.is_whole,
+        };
+        if is_due && !named.iter().any(|one| one.text == part.volume) {
             delete(driver, part, export).await?;
         }
     }
@@ -149,12 +168,7 @@ pub(in crate::sync) async fn reconcile(
     let driver = Driver::of(replication, vmid);
     let export = driver.export().await;
     let record = replica::authorize(registry, vmid, caller, request.generation).await?;
-    // Release 0.2.1 has no such file. It took a snapshot only after the replica had deleted any other of that name.
-    if record.state == State::Current && !Ledger::exists(registry, vmid).await? {
-        let mut parts = listed(vmid, &config(&driver).await?);
-        parts.retain(|part| !part.is_whole && is_covered(&record, part));
-        Ledger::adopt(registry, vmid, &existing(registry, &parts).await?).await?;
-    }
+    adopt_unlisted(&driver, &record).await?;
     prune(&driver, &record, &export).await?;
     drop(export);
     let complete = Ledger::read(registry, vmid).await?.entries.into_iter().filter(|entry| entry.is_complete);
@@ -243,7 +257,7 @@ async fn create(driver: &Driver, record: &Record, parts: &[Part], export: &Expor
         {
             return Err(outdated());
         }
-        Ledger::note(registry, vmid, parts, true).await
+        Ledger::note_received(registry, vmid, parts).await
     };
     let Err(error) = created.await else { return Ok(()) };
     delete_all(driver, parts, export).await.and(Err(error))
@@ -318,7 +332,7 @@ async fn receive_whole(
     if local::identity(registry, &ids).await? != identity {
         return Err(failed(vmid, format!("{volume} was replaced during its copy")));
     }
-    Ledger::note(registry, vmid, parts, true).await
+    Ledger::note_received(registry, vmid, parts).await
 }
 
 /// Takes the snapshot whose content the primary has written to the export, with the memory that the stream has.
@@ -344,7 +358,7 @@ async fn receive_inside(
     Ledger::note(registry, vmid, parts, false).await?;
     if memory_bytes == 0 {
         apply(driver, part, SnapshotAction::Create, &export).await?;
-        return Ledger::note(registry, vmid, parts, true).await;
+        return Ledger::note_received(registry, vmid, parts).await;
     }
     let place = move |plugin: &dyn quorate_storage::Plugin, volume: &VolumeId| {
         let path = plugin.open(volume)?.path;
@@ -371,7 +385,7 @@ async fn receive_inside(
     };
     registry.storages.with_plugin(&volume, declare).await?;
     volumes::set_size(registry, &volume, bytes).await?;
-    Ledger::note(registry, vmid, parts, true).await
+    Ledger::note_received(registry, vmid, parts).await
 }
 
 /// Passes the chunks of a stream, which must lie within `bytes`, to `write` on a thread. Returns only after that has ended.
