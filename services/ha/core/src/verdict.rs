@@ -414,6 +414,9 @@ impl Situation<'_> {
             sync::State::Stale if is_planned && is_locked => {
                 return (Origin::Request, "wait until the operation on the VM has ended".to_owned());
             }
+            sync::State::Stale if is_planned => {
+                format!("check {target}; {details} shows any obstacle, such as a VM that needs a reboot")
+            }
             sync::State::Stale if is_new => {
                 format!("wait for the first copy to begin; {details} shows any obstacle")
             }
