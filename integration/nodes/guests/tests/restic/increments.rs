@@ -99,8 +99,8 @@ async fn long_a_replicated_vm_has_increments_after_a_stop_and_a_swap_with_its_re
     let start = async || {
         done(first, &["start", "100"]).await;
         wait::until("the replica is current", async || {
-            let status = ok(first, "pvesr status").await;
-            if status.contains("current") { Ok(()) } else { Err(status) }
+            let record = ok(first, "pvecm cfg get priv/quorate/replication/sync/100.json").await;
+            if record.contains(r#""state":"current""#) { Ok(()) } else { Err(record) }
         })
         .await;
     };
