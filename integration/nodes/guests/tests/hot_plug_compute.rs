@@ -147,7 +147,7 @@ async fn guest_has(agent: &mut Agent, cpus: u32, mib: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: minutes without KVM"]
-async fn long_linux_uses_added_cpus_and_memory_and_releases_them_after_a_migration() {
+async fn long_linux_uses_added_cpus_and_memory_and_releases_memory_after_a_migration() {
     let Some(image) = Image::get().await else { return };
     let lab = Lab::cluster(2).await;
     let (node, other) = (lab.node(1), lab.node(2));
@@ -169,13 +169,11 @@ async fn long_linux_uses_added_cpus_and_memory_and_releases_them_after_a_migrati
     qm_line(node, "migrate 100 hp2 --online").await;
     let mut agent = Agent::connect(other, "100").await;
     guest_has(&mut agent, 3, 2560).await;
-    set(other, "--vcpus 2 --memory 2048").await;
-    settles_at(other, (2, 2048)).await;
-    guest_has(&mut agent, 2, 2048).await;
+    set(other, "--memory 2048").await;
+    settles_at(other, (3, 2048)).await;
+    guest_has(&mut agent, 3, 2048).await;
 
-    // The emulator has a thread for each of its four places, and would abort at the fifth.
-    assert!(set(other, "--vcpus 4").await.contains("without KVM"));
-    assert!(qm_line(other, "config 100 --current").await.contains("vcpus: 3\n"));
+    assert!(set(other, "--vcpus 2").await.contains("without KVM"));
     qm_line(other, "migrate 100 hp1 --online").await;
     let mut agent = Agent::connect(node, "100").await;
     guest_has(&mut agent, 3, 2048).await;

@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 
 use guest_core::command_line::{
     self,
-    pluggable::{self, Dimm, Pluggable, Slots},
+    pluggable::{Dimm, Pluggable, Slots},
 };
+use quorate_formats::guest::consistency;
 use quorate_formats::guest::{VmConfig, settings};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -48,7 +49,7 @@ pub async fn set(vm: &Vm, next: &VmConfig, key: &str) -> Result<(), Failure> {
         ("memory", Pluggable { memory: Some(slots), .. }) => set_memory(vm, next, slots).await,
         _ => {
             let feature = if key == "vcpus" { "cpu" } else { key };
-            Err(Failure::Rejected(match pluggable::conflict(next, feature) {
+            Err(Failure::Rejected(match consistency::hot_plug_conflict(next, feature) {
                 Some(setting) => format!("{feature} hot plug does not work with {setting}"),
                 None => format!("it was started without {feature} hot plug; stop and start it"),
             }))
@@ -89,9 +90,10 @@ pub(crate) async fn current(vm: &Vm) -> Result<Pluggable, String> {
 /// Lists the key of a `DEVICE_DELETED` event as unfinished. The guest may release a device after its removal was reverted, or
 /// unasked, and the VM must then get it back.
 pub fn note_deletion(vm: &Vm, event: &Value) {
-    let id = event["device"].as_str().unwrap_or_default();
+    let [id, path] = ["device", "path"].map(|name| event[name].as_str().unwrap_or_default());
+    // QEMU reports the deletion of a CPU's local APIC, but not always that of the CPU.
     let key = match started_with(vm) {
-        Pluggable { cpus: Some(_), .. } if id.starts_with("cpu") => "vcpus",
+        Pluggable { cpus: Some(_), .. } if path.ends_with("/lapic") => "vcpus",
         Pluggable { memory: Some(_), .. } if id.starts_with("dimm") => "memory",
         _ => return,
     };
@@ -120,8 +122,12 @@ async fn set_cpus(vm: &Vm, next: &VmConfig) -> Result<(), Failure> {
         return Err(format!("it can have {} CPUs until its next start", all.len()).into());
     }
     let before = present(&all);
+    // In the emulator of QEMU 10.0, a removal followed by an addition makes every later migration hang.
+    if before.range(wanted..).next().is_some() && !uses_kvm(vm).await? {
+        return Err("without KVM, QEMU cannot remove a CPU; stop and start the VM".to_owned().into());
+    }
     for (index, cpu) in (0..wanted).zip(&all).filter(|(index, _)| !before.contains(index)) {
-        count_cpu_thread(vm, all.len() as u64).await?;
+        count_cpu_thread(vm).await?;
         let mut device = cpu["props"].clone();
         device["driver"] = cpu["type"].clone();
         device["id"] = format!("cpu{}", index + 1).into();
@@ -140,14 +146,18 @@ async fn set_cpus(vm: &Vm, next: &VmConfig) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Without KVM, QEMU aborts when it starts more CPU threads than it has places for, even if some have ended. Source:
-/// `tcg_register_thread` in its `tcg/tcg.c`.
-async fn count_cpu_thread(vm: &Vm, places: u64) -> Result<(), String> {
-    if execute(vm, "query-kvm", Value::Null).await?["enabled"] == true {
+async fn uses_kvm(vm: &Vm) -> Result<bool, String> {
+    Ok(execute(vm, "query-kvm", Value::Null).await?["enabled"] == true)
+}
+
+/// Counts a CPU that is added without KVM, and rejects one after the guest has ejected another. QEMU would hang in a migration,
+/// or abort in `tcg_register_thread`, because it has started more CPU threads than it has places for.
+async fn count_cpu_thread(vm: &Vm) -> Result<(), String> {
+    if uses_kvm(vm).await? {
         return Ok(());
     }
     let added = vm.hardware().and_then(|hardware| hardware.added_cpus).unwrap_or(0);
-    if started_with(vm).cpus.unwrap_or(places) + added >= places {
+    if started_with(vm).cpus.unwrap_or(0) + added > present(&cpus(vm).await?).len() as u64 {
         return Err("without KVM, QEMU cannot replace a removed CPU; stop and start the VM".to_owned());
     }
     vm.update_hardware(|hardware| hardware.added_cpus = Some(added + 1)).map_err(text)
@@ -163,8 +173,7 @@ async fn dimms(vm: &Vm) -> Result<BTreeSet<u64>, String> {
 async fn set_memory(vm: &Vm, next: &VmConfig, slots: Slots) -> Result<(), Failure> {
     remove_unused_backends(vm).await?;
     let wanted = slots.dimms_for(command_line::memory_mib(next))?;
-    command_line::check_balloon(next)
-        .map_err(|_| "it is less than 'balloon'; lower that first".to_owned())?;
+    consistency::check_balloon(next).map_err(|_| "it is less than 'balloon'; lower that first".to_owned())?;
     let before = dimms(vm).await?;
     for slot in (0..wanted).filter(|slot| !before.contains(slot)) {
         let (Dimm { id, backend, mib }, node) = (Dimm::in_slot(slot), Dimm::node(next, slot));
