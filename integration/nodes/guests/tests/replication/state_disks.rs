@@ -23,9 +23,10 @@ use super::{
 use crate::firmware::{booted, has_firmware};
 
 const VMID: &str = "100";
-/// The address of the variable store, and an offset in it that the firmware leaves erased.
+/// The address of the variable store, and the offset of its event log, which OVMF ignores. Stray bytes among the variables would
+/// make it rewrite the store, which takes minutes without KVM.
 const FLASH: u64 = 0xffc0_0000;
-const UNUSED: u64 = 0x3_0000;
+const UNUSED: u64 = 0x4_0000;
 /// The registers of the TPM's interface (TCG PC Client Platform TPM Profile).
 const ACCESS: u64 = 0xfed4_0000;
 const STATUS: u64 = ACCESS + 0x18;

@@ -190,17 +190,19 @@ pub(super) async fn receive(
         if replica::id_of(&export) != Some(first.export_id) {
             return Err(super::refused(vmid, &replication_core::Error::ExportEnded));
         }
-        let mut latest = driver.received_states.lock();
-        let call = (first.export_id, first.sequence);
-        if latest.get(&first.volume_id).is_some_and(|last| last.0 == call.0 && last.1 > call.1) {
-            return Err(failed(vmid, "a later state has arrived first; retry"));
+        // A state that was read later has every change of this one.
+        let latest = driver.received_states.lock().get(&first.volume_id).copied();
+        if latest
+            .is_some_and(|(export_id, sequence)| export_id == first.export_id && sequence > first.sequence)
+        {
+            return Ok(api::WriteReplicaStateResponse {});
         }
-        latest.insert(first.volume_id.clone(), call);
     }
     data.truncate(match volume.is_file() {
         true => data.len(),
         false => registry.volumes.volume(&volume).await?.virtual_bytes as usize,
     });
     registry.volumes.write_head(&volume, data).await?;
+    driver.received_states.lock().insert(first.volume_id, (first.export_id, first.sequence));
     Ok(api::WriteReplicaStateResponse {})
 }
