@@ -119,9 +119,23 @@ impl<'a> Output<'a> {
         document: &impl Serialize,
         text: impl FnOnce() -> String,
     ) -> Result<(), Error> {
+        if self.format == Format::Text && OutputOptions::active().quiet {
+            return Ok(());
+        }
+        self.answer_despite_quiet(document, text)
+    }
+
+    /// Like [`Self::answer`], for a secret that cannot be shown again.
+    ///
+    /// # Errors
+    /// When the stream refuses.
+    pub(crate) fn answer_despite_quiet(
+        &mut self,
+        document: &impl Serialize,
+        text: impl FnOnce() -> String,
+    ) -> Result<(), Error> {
         let json = |json: serde_json::Result<String>| json.map(|json| format!("{}\n", printable_json(&json)));
         let printed = match self.format {
-            Format::Text if OutputOptions::active().quiet => return Ok(()),
             Format::Text => Ok(printable_lines(&text()).into_owned()),
             Format::Json => json(serde_json::to_string(document)),
             Format::JsonPretty => json(serde_json::to_string_pretty(document)),

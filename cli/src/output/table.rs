@@ -67,7 +67,8 @@ fn draw(titles: &[&str], mut rows: Vec<Vec<String>>, options: OutputOptions, bor
         rows.insert(0, titles.iter().map(|title| (*title).to_owned()).collect());
     }
     if options.noborder {
-        return columns(&rows);
+        // One space, as in Proxmox VE, so that `cut` finds the same fields.
+        return padded(&rows).iter().map(|cells| format!("{}\n", cells.join(" ").trim_end())).collect();
     }
     let [top, sides, below_header, between, bottom] = borders;
     let line = |[left, fill, middle, right]: [char; 4], cells: &[String]| {
@@ -159,8 +160,8 @@ mod tests {
         let whole = "┌────┬───┐\n│ id │ n │\n╞════╪═══╡\n│ a  │ 1 │\n├────┼───┤\n│ ü  │   │\n└────┴───┘\n";
         assert_eq!(drawn(false, false, UNICODE), whole);
         assert_eq!(drawn(false, true, ASCII), "+---+---+\n| a | 1 |\n+---+---+\n| ü |   |\n+---+---+\n");
-        assert_eq!(drawn(true, false, UNICODE), "id  n\na   1\nü\n");
-        assert_eq!(drawn(true, true, UNICODE), "a  1\nü\n");
+        assert_eq!(drawn(true, false, UNICODE), "id n\na  1\nü\n");
+        assert_eq!(drawn(true, true, UNICODE), "a 1\nü\n");
     }
 
     #[test]

@@ -124,7 +124,7 @@ async fn create(
         token_id: answer.token_id,
         expires: expires.map(|time| time.to_string()),
     };
-    out.answer(&issued, || format!("{}\n", issued.token))
+    out.answer_despite_quiet(&issued, || format!("{}\n", issued.token))
 }
 
 async fn list(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {

@@ -103,6 +103,7 @@ pub(crate) fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(Err(error)) => return fail(&error),
         Ok(Ok(data)) => cli.output.activate(&mut io::stdout().lock()).answer(&data, || match &data {
             Value::String(text) if matches!(cli.command, Command::Usage { .. }) => text.clone(),
+            Value::String(text) => format!("{}\n", text.strip_suffix('\n').unwrap_or(text)),
             data => table_of(data),
         }),
     };

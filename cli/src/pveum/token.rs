@@ -84,7 +84,7 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
             let created = users(client).create_token(request).await?.into_inner();
             let token = created.token.unwrap_or_default();
             let document = json!({ "full-tokenid": token.id, "info": row(&token), "value": created.secret });
-            out.answer(&document, || table_of(&document))?;
+            out.answer_despite_quiet(&document, || table_of(&document))?;
             if token.separate_privileges && !out.is_json() {
                 let grant = format!("pveum acl modify PATH --tokens '{}' --roles ROLE", token.id);
                 note(format!("the token has no privileges until you run: {grant}"));

@@ -251,7 +251,7 @@ class Rest(unittest.TestCase):
         pveum("user add robot@pve")
         self.addCleanup(pveum, "user delete robot@pve")
         self.assertRegex(pveum("user token add robot@pve a --output-format json"), r'"value":"[0-9a-f-]{36}"')
-        self.assertRegex(pveum("user token add robot@pve b"), r"(?m)^[│|] value +[│|] [0-9a-f-]{36} ")
+        self.assertRegex(pveum("user token add robot@pve b --quiet"), r"(?m)^[│|] value +[│|] [0-9a-f-]{36} ")
         plain = "--noborder --noheader 1"
         self.assertRegex(pveum(f"user token list robot@pve {plain}"), r"^a +0 +1\nb +0 +1\s*$")
         self.assertIn('  userid: "robot@pve"\n', pveum("user list --output-format yaml") + "\n")
