@@ -60,6 +60,19 @@ pub(crate) struct Grpc {
 }
 
 impl Grpc {
+    /// Whether a file has had this content lately. Undoing a change must work although the old content has an invalid line.
+    async fn has_had(&self, access: Access, path: &ConfigPath, content: &[u8]) -> Result<bool, Error> {
+        const VERSIONS: usize = 100;
+        for version in self.replica.versions(path.clone(), u64::MAX, VERSIONS).await? {
+            let Some(kept) = version.content.filter(|_| access.sees(&version.path)) else { continue };
+            let old = self.replica.kept_content(version.inode, kept).await?;
+            if old.is_some_and(|old| access.content(path, old) == content) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     pub(crate) fn new(
         replica: ReplicaHandle,
         view: View,
@@ -213,7 +226,12 @@ impl ConfigService for Grpc {
         let parent = if request.make_parents && !must_exist { path.parent() } else { None };
         let stored = read::get(&self.view.tree(), &path).map(|(_, content)| content).unwrap_or_default();
         // A session has read the file with its secrets masked.
-        let invalid = invalid_lines::added(path.as_str(), &access.content(&path, stored), &request.content);
+        let added =
+            if access == Access::Full { invalid_lines::added } else { invalid_lines::added_in_editor };
+        let mut invalid = added(path.as_str(), &access.content(&path, stored), &request.content);
+        if invalid.is_some() && self.has_had(access, &path, &request.content).await? {
+            invalid = None;
+        }
         let operation = Operation::Put {
             path,
             expect: transact::expect(request.expected_version),

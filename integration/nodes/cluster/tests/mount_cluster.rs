@@ -681,6 +681,16 @@ async fn files_come_back_from_the_history_a_backup_and_a_proxmox_database(lab: &
     cli::done(node, &["cfg", "rollback", "d/f", versions[1]]).await;
     mount::has(&at[2].join("d/f"), "first\n").await;
 
+    // A rollback may bring back an invalid line, which no other write may add.
+    overwrite(&at[0].join("user.cfg"), b"usr:al@pve:1:0::::::\n").expect("writable");
+    cli::put(node, "user.cfg", "").await;
+    let history = cli::done(node, &["cfg", "history", "user.cfg"]).await;
+    let invalid =
+        history.lines().nth(2).and_then(|line| line.split_whitespace().next()).expect("two versions");
+    cli::done(node, &["cfg", "rollback", "user.cfg", invalid]).await;
+    mount::has(&at[1].join("user.cfg"), "usr:al@pve:1:0::::::\n").await;
+    cli::done(node, &["cfg", "rm", "user.cfg"]).await;
+
     fs::remove_file(at[2].join("d/g")).expect("removable");
     cli::done(lab.node(3), &["cfg", "restore", &archive, "--prefix", "d", "--force"]).await;
     mount::has(&at[0].join("d/f"), "second\n").await;

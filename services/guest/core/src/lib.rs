@@ -4,7 +4,6 @@
 //! |---|---|
 //! | [`admission`] | whether an operation on a guest may begin |
 //! | [`command_line`] | QEMU's command line for a VM |
-//! | [`consistency`] | the changes with which a VM could not start |
 //! | [`live`] | the changes that a running VM can take |
 //! | [`new_volume`] | a repeated request for a new volume |
 //! | [`tap`], [`balloon`] | a VM's ports on the host's bridges; automatic ballooning |
@@ -23,7 +22,6 @@ pub mod archive;
 pub mod balloon;
 pub mod cloud_init;
 pub mod command_line;
-pub mod consistency;
 pub mod container;
 pub mod live;
 pub mod new_volume;

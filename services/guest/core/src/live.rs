@@ -16,7 +16,7 @@ use quorate_formats::{
 };
 use quorate_types::GuestKind;
 
-use crate::command_line::{memory_mib, topology};
+use quorate_formats::guest::consistency::{memory_mib, topology};
 
 /// How a pending change is applied.
 #[derive(Debug, Clone, PartialEq, Eq)]

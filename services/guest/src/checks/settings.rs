@@ -3,12 +3,13 @@
 //! A guest may already run with a rejected setting, since an earlier release started it or its file was edited. It is not lost for
 //! that: a start that only continues its life logs the rejection instead. Rejected pending changes stay pending.
 
-use guest_core::{command_line::cpu, consistency::Change};
+use guest_core::command_line::cpu;
 use guestd_registry::LoadedConfig;
 use quorate_client::Priority;
 use quorate_formats::{
     guest::{
         VmConfig,
+        consistency::Change,
         drive::Slot,
         keys::KeyError,
         references::{self, Target},

@@ -4,12 +4,17 @@
 
 use std::collections::BTreeSet;
 
-use quorate_types::Reason;
+use quorate_types::{GuestKind, Reason};
 
 use crate::{
     datacenter, firewall,
-    paths::{DATACENTER_CFG, USER_CFG},
-    syntax::record::{self, Record},
+    guest::{VmConfig, consistency::Change},
+    ha::{resources, rules},
+    paths::{DATACENTER_CFG, GuestPath, HA_GROUPS, HA_RESOURCES, HA_RULES, USER_CFG},
+    syntax::{
+        record::{self, Record},
+        section::{self, Section},
+    },
     users,
 };
 
@@ -40,9 +45,57 @@ pub fn added(path: &str, stored: &[u8], written: &[u8]) -> Option<InvalidLine> {
     )
 }
 
+/// Like [`added`], for the web UI's editor. It also covers the files that root may store in any state, as through the mount.
+#[must_use]
+pub fn added_in_editor(path: &str, stored: &[u8], written: &[u8]) -> Option<InvalidLine> {
+    if GuestPath::parse(path).is_some_and(|guest| guest.kind == GuestKind::Vm) {
+        let change =
+            Change::new(&VmConfig::parse(stored).unwrap_or_default(), &VmConfig::parse(written).ok()?);
+        let fault = change.check().err()?;
+        return Some(InvalidLine { reason: Reason::KeyInvalid, message: format!("{path}: {fault}") });
+    }
+    let fault: fn(&Section) -> Option<String> = match path {
+        HA_RESOURCES => resources::fault,
+        HA_RULES => |rule| rules::validate(rule).err(),
+        HA_GROUPS => |group| {
+            let is_valid = group.kind == "group" && group.get("nodes").is_some();
+            (!is_valid).then(|| "expected 'group: NAME', with the setting 'nodes'".to_owned())
+        },
+        _ => return added(path, stored, written),
+    };
+    let invalid = |message| Some(InvalidLine { reason: Reason::HaSettingInvalid, message });
+    let sections = match section::parse(&String::from_utf8_lossy(written)) {
+        Ok(sections) => sections,
+        Err(error) => return invalid(format!("{path}: {error}")),
+    };
+    let stored = section::parse(&String::from_utf8_lossy(stored)).unwrap_or_default();
+    let known: BTreeSet<_> = stored.iter().map(|one| (&one.kind, &one.name, &one.settings)).collect();
+    let mut new = sections.iter().filter(|one| !known.contains(&(&one.kind, &one.name, &one.settings)));
+    invalid(new.find_map(|one| Some(format!("{path}:{}: {}", one.line(), fault(one)?)))?)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_editor_cannot_add_a_fault_to_the_files_of_ha_or_of_a_vm() {
+        let rule = "node-affinity: near\n\tresources vm:100\n";
+        for (path, valid, invalid, cause) in [
+            (HA_RESOURCES, "vm: 100\n\tstate started\n", "vm: 100\n\tstate startd\n", "startd"),
+            (HA_RESOURCES, "ct: 101\n", "lxc: 101\n", "expected 'vm: VMID'"),
+            (HA_GROUPS, "group: a\n\tnodes hp1\n", "group: a\n\tnode hp1\n", "'nodes'"),
+            (HA_RULES, &format!("{rule}\tnodes hp1\n"), rule, "ha/rules.cfg:1: "),
+            ("nodes/hp1/qemu-server/100.conf", "cores: 2\nvcpus: 2\n", "cores: 1\nvcpus: 2\n", "vcpus"),
+        ] {
+            let saved =
+                |stored: &str, written: &str| added_in_editor(path, stored.as_bytes(), written.as_bytes());
+            let message = saved(valid, invalid).unwrap().message;
+            assert!(message.contains(cause), "{message}");
+            assert_eq!([saved("", valid), saved(invalid, &format!("# note\n{invalid}"))], [None, None]);
+        }
+        assert!(added_in_editor(HA_RULES, b"", b"garbage\n").unwrap().message.contains("line 1"));
+    }
 
     fn rejection(path: &str, stored: &str, written: &str) -> String {
         added(path, stored.as_bytes(), written.as_bytes()).map(|line| line.message).unwrap_or_default()

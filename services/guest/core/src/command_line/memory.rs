@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
-use quorate_formats::guest::{VmConfig, keys::KeyError, values};
+use quorate_formats::guest::{
+    consistency::{check_balloon, check_huge_pages, topology},
+    keys::KeyError,
+    values,
+};
 
 use super::{Line, Options, Pluggable, Vm, memory_mib, pluggable::add_cpus};
 
@@ -28,44 +32,6 @@ pub struct HugePages {
     pub host_node: Option<u32>,
     /// The number of pages.
     pub count: u64,
-}
-
-/// Validates `balloon` against `memory`.
-///
-/// # Errors
-/// [`KeyError`].
-pub fn check_balloon(config: &VmConfig) -> Result<(), KeyError> {
-    let mib = memory_mib(config);
-    if config.number("balloon", 0) > mib {
-        let reason =
-            format!("it is more than the VM's memory ({mib} MiB); lower this minimum or raise the memory");
-        return Err(KeyError::new("balloon", reason));
-    }
-    Ok(())
-}
-
-/// Validates `hugepages` against `numa`.
-pub(crate) fn check_huge_pages(config: &VmConfig) -> Result<(), KeyError> {
-    if config.get("hugepages").is_some() && !config.flag("numa") {
-        return Err(KeyError::new("hugepages", "it needs 'numa: 1'"));
-    }
-    Ok(())
-}
-
-/// The validated numbers of sockets, of cores per socket, and of CPUs that are online.
-pub(crate) fn topology(config: &VmConfig) -> Result<(u64, u64, u64), KeyError> {
-    let (cores, sockets) = (config.number("cores", 1), config.number("sockets", config.number("smp", 1)));
-    let all = cores.saturating_mul(sockets);
-    if !(1..=4096).contains(&all) {
-        let key = if sockets == 0 { "sockets" } else { "cores" };
-        return Err(KeyError::new(key, format!("sockets times cores is {all}; expected 1 to 4096")));
-    }
-    let online = config.number("vcpus", all);
-    if online > all {
-        let reason = format!("{online} is more than sockets times cores ({all}); lower it or add cores");
-        return Err(KeyError::new("vcpus", reason));
-    }
-    Ok((sockets, cores, online))
 }
 
 pub(super) fn add(

@@ -44,7 +44,7 @@ use quorate_formats::{
     guest::{
         ReadError, VmConfig,
         drive::Drive,
-        keys::{self, KeyError},
+        keys::KeyError,
         network::Nic,
         runtime::{RuntimeFiles, escape_path, socket_option},
         settings,
@@ -54,17 +54,14 @@ use quorate_formats::{
 };
 use quorate_types::Vmid;
 
-pub(crate) use self::memory::{check_huge_pages, topology};
 use self::{boot::BootOrder, line::Options, machine::Machine, pluggable::Pluggable};
 pub use self::{
     drives::{check_drives, no_throttle, throttle},
     line::Line,
-    memory::{HugePages, check_balloon},
+    memory::HugePages,
     running::Running,
 };
-
-/// Memory of a VM without `memory`, in MiB.
-pub const MEMORY_DEFAULT: u64 = 512;
+pub use quorate_formats::guest::consistency::{MEMORY_DEFAULT, memory_mib};
 
 /// The inputs of a command line other than the config.
 #[derive(Debug, Clone)]
@@ -198,12 +195,6 @@ pub struct Launch {
     pub running: Option<Running>,
     /// The huge pages that QEMU takes at its start.
     pub huge_pages: Vec<HugePages>,
-}
-
-/// The memory of a VM, in MiB.
-#[must_use]
-pub fn memory_mib(config: &VmConfig) -> u64 {
-    config.get("memory").and_then(|value| keys::memory_text(value).parse().ok()).unwrap_or(MEMORY_DEFAULT)
 }
 
 /// The options of a key; none if it is missing or malformed.

@@ -9,11 +9,16 @@
 use std::fmt;
 
 use quorate_formats::{
-    guest::{VmConfig, keys::KeyError, values::hot_plugs},
+    guest::{
+        VmConfig,
+        consistency::{hot_plug_conflict, topology},
+        keys::KeyError,
+        values::hot_plugs,
+    },
     syntax::property,
 };
 
-use super::{Line, Vm, memory_mib, topology};
+use super::{Line, Vm, memory_mib};
 
 /// The memory that cannot be removed, in MiB. The guest boots from it.
 const BASE_MIB: u64 = 1024;
@@ -143,8 +148,9 @@ impl Pluggable {
         }
         let (config, (.., online)) = (vm.config, topology(vm.config)?);
         // A stored conflict must not keep a VM from starting. A change of its memory then says why it stays pending.
-        let lists =
-            |feature| hot_plugs(config.get("hotplug"), feature) && conflict(config, feature).is_none();
+        let lists = |feature| {
+            hot_plugs(config.get("hotplug"), feature) && hot_plug_conflict(config, feature).is_none()
+        };
         let memory = Slots::new(memory_mib(config), address_bits(vm, cpu)).filter(|_| lists("memory"));
         Ok(Self { cpus: lists("cpu").then_some(online), memory })
     }
@@ -187,31 +193,6 @@ fn address_bits(vm: &Vm<'_>, cpu: &str) -> u32 {
     };
     let own = property::find(cpu, "phys-bits").and_then(|bits| bits.parse().ok()).unwrap_or(DEFAULT_BITS);
     host.map_or(own, |host| if follows_host { host } else { own.min(host) })
-}
-
-/// The setting that rules out the hot plug of `cpu` or `memory`, if there is one.
-#[must_use]
-pub fn conflict(config: &VmConfig, feature: &str) -> Option<String> {
-    if config.get("acpi").is_some() && !config.flag("acpi") {
-        return Some("'acpi: 0'".to_owned());
-    }
-    // Each of them gives the memory back ends of a size or a kind that a DIMM would not follow.
-    let node = (0..8).map(|index| format!("numa{index}")).find(|key| config.get(key).is_some());
-    let pages = config.get("hugepages").map(|_| "hugepages".to_owned());
-    let directory = crate::shared_directory::first_key(config);
-    node.or(pages).or(directory).filter(|_| feature == "memory")
-}
-
-/// Rejects a feature of `hotplug` that another setting rules out.
-pub(crate) fn check_hot_plug(config: &VmConfig) -> Result<(), KeyError> {
-    let listed = ["cpu", "memory"].into_iter().filter(|feature| hot_plugs(config.get("hotplug"), feature));
-    for feature in listed {
-        if let Some(setting) = conflict(config, feature) {
-            let reason = format!("'{feature}' does not work with {setting}; remove one of them");
-            return Err(KeyError::new("hotplug", reason));
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -280,7 +261,11 @@ mod tests {
             let text = format!("{PLUGS}{conflict}\n");
             assert!(line(&text).contains(" -m 2048 "), "{conflict}");
             assert_eq!(
-                check_hot_plug(&VmConfig::parse(text.as_bytes()).unwrap()).unwrap_err().key,
+                quorate_formats::guest::consistency::check_hot_plug(
+                    &VmConfig::parse(text.as_bytes()).unwrap()
+                )
+                .unwrap_err()
+                .key,
                 "hotplug"
             );
         }

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use guest_core::{
-    command_line::{self, parts::Addition},
+    command_line::parts::Addition,
     live::{self, Change, applied},
 };
 use guestd_qemu::{
@@ -68,7 +68,7 @@ async fn check(guests: &Guests, vm: &Vm, change: &Change, next: &VmConfig, key: 
         Change::Replug => drop(addition(guests, vm, next, key, true).await?),
         Change::Connection { .. } => drop(addition(guests, vm, next, key, false).await?),
         Change::Medium { new, .. } => drop(plan::image(&guests.volumes, vm.vmid, new).await?),
-        Change::Balloon => command_line::check_balloon(next)?,
+        Change::Balloon => quorate_formats::guest::consistency::check_balloon(next)?,
         _ => {}
     }
     Ok(())

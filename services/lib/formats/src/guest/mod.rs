@@ -5,6 +5,7 @@
 //! | [`config`] | [`VmConfig`]: the file, with its pending changes and snapshots |
 //! | [`keys`], [`container::keys`] | which keys a user may set, and their valid values |
 //! | [`settings`] | the ignored and the rejected settings of a config |
+//! | [`consistency`] | the changes with which a VM could not start |
 //! | [`advice`] | warnings about valid settings that work badly on some hosts |
 //! | [`session`] | the allow-list for web sessions |
 //! | [`text_limits`], [`tags`] | the lengths of new values; tags and their policy |
@@ -21,6 +22,7 @@
 pub mod advice;
 pub mod cloud_init;
 pub mod config;
+pub mod consistency;
 pub mod container;
 pub mod creation;
 pub mod drive;

@@ -169,6 +169,14 @@ impl Resources {
     }
 }
 
+/// The first fault of a section.
+pub(crate) fn fault(section: &Section) -> Option<String> {
+    if sid_of(section).is_none() {
+        return Some("expected 'vm: VMID' or 'ct: VMID'".to_owned());
+    }
+    section.entries().find_map(|(key, value)| Some(check(key, value).err()?.to_string()))
+}
+
 fn sid_of(section: &Section) -> Option<Sid> {
     let kind = match section.kind.as_str() {
         "vm" => GuestKind::Vm,

@@ -3,13 +3,15 @@
 //! A rule applies only if the change gives one of its keys another value. So a fault that is already stored blocks neither an
 //! unrelated change, nor a client that sends the whole configuration again.
 
-use quorate_formats::{
-    guest::{VmConfig, keys::KeyError},
-    settings::excerpt,
+use super::{
+    VmConfig,
+    keys::{self, KeyError},
+    values::hot_plugs,
 };
+use crate::{settings::excerpt, syntax::property};
 
-use crate::command_line::{check_balloon, check_huge_pages, options_of, pluggable, topology};
-
+/// Memory of a VM without `memory`, in MiB.
+pub const MEMORY_DEFAULT: u64 = 512;
 /// The layouts that QEMU has. Source: its directory `pc-bios/keymaps`.
 const KEYMAPS: &str = "ar bepo cz da de de-ch en-gb en-us es et fi fo fr fr-be fr-ca fr-ch hr hu is it ja lt lv mk nl no pl \
                        pt pt-br ru sl sv th tr";
@@ -53,8 +55,8 @@ impl Change {
         let mut concerned = RULES.iter().filter(|(keys, _)| keys.iter().any(is_changed));
         concerned.try_for_each(|(_, check)| check(&self.after))?;
         // This rule reads numbered keys, so its results are compared instead.
-        match pluggable::check_hot_plug(&self.after) {
-            fault if fault == pluggable::check_hot_plug(&self.before) => Ok(()),
+        match check_hot_plug(&self.after) {
+            fault if fault == check_hot_plug(&self.before) => Ok(()),
             result => result,
         }
     }
@@ -62,9 +64,90 @@ impl Change {
     /// The CPU type, if the change sets another one. Only the node's QEMU can tell whether it exists.
     #[must_use]
     pub fn new_cpu_type(&self) -> Option<String> {
-        let of = |config| options_of(config, "cpu", "cputype").get("cputype").map(str::to_owned);
+        let of = |config: &VmConfig| {
+            let options = property::Properties::parse(config.get("cpu")?, Some("cputype")).ok()?;
+            options.get("cputype").map(str::to_owned)
+        };
         of(&self.after).filter(|name| Some(name) != of(&self.before).as_ref())
     }
+}
+
+/// The memory of a VM, in MiB.
+#[must_use]
+pub fn memory_mib(config: &VmConfig) -> u64 {
+    config.get("memory").and_then(|value| keys::memory_text(value).parse().ok()).unwrap_or(MEMORY_DEFAULT)
+}
+
+/// Validates `balloon` against `memory`.
+///
+/// # Errors
+/// [`KeyError`].
+pub fn check_balloon(config: &VmConfig) -> Result<(), KeyError> {
+    let mib = memory_mib(config);
+    if config.number("balloon", 0) > mib {
+        let reason =
+            format!("it is more than the VM's memory ({mib} MiB); lower this minimum or raise the memory");
+        return Err(KeyError::new("balloon", reason));
+    }
+    Ok(())
+}
+
+/// Validates `hugepages` against `numa`.
+///
+/// # Errors
+/// [`KeyError`].
+pub fn check_huge_pages(config: &VmConfig) -> Result<(), KeyError> {
+    if config.get("hugepages").is_some() && !config.flag("numa") {
+        return Err(KeyError::new("hugepages", "it needs 'numa: 1'"));
+    }
+    Ok(())
+}
+
+/// The validated numbers of sockets, of cores per socket, and of CPUs that are online.
+///
+/// # Errors
+/// [`KeyError`].
+pub fn topology(config: &VmConfig) -> Result<(u64, u64, u64), KeyError> {
+    let (cores, sockets) = (config.number("cores", 1), config.number("sockets", config.number("smp", 1)));
+    let all = cores.saturating_mul(sockets);
+    if !(1..=4096).contains(&all) {
+        let key = if sockets == 0 { "sockets" } else { "cores" };
+        return Err(KeyError::new(key, format!("sockets times cores is {all}; expected 1 to 4096")));
+    }
+    let online = config.number("vcpus", all);
+    if online > all {
+        let reason = format!("{online} is more than sockets times cores ({all}); lower it or add cores");
+        return Err(KeyError::new("vcpus", reason));
+    }
+    Ok((sockets, cores, online))
+}
+
+/// The setting that rules out the hot plug of `cpu` or `memory`, if there is one.
+#[must_use]
+pub fn hot_plug_conflict(config: &VmConfig, feature: &str) -> Option<String> {
+    if config.get("acpi").is_some() && !config.flag("acpi") {
+        return Some("'acpi: 0'".to_owned());
+    }
+    // Each of them gives the memory back ends of a size or a kind that a DIMM would not follow.
+    let node = (0..8).map(|index| format!("numa{index}")).find(|key| config.get(key).is_some());
+    let pages = config.get("hugepages").map(|_| "hugepages".to_owned());
+    let directory = config.values().map(|(key, _)| key.to_owned()).find(|key| key.starts_with("virtiofs"));
+    node.or(pages).or(directory).filter(|_| feature == "memory")
+}
+
+/// Rejects a feature of `hotplug` that another setting rules out.
+///
+/// # Errors
+/// [`KeyError`].
+pub fn check_hot_plug(config: &VmConfig) -> Result<(), KeyError> {
+    let listed = ["cpu", "memory"].into_iter().filter(|feature| hot_plugs(config.get("hotplug"), feature));
+    for feature in listed {
+        if let Some(setting) = hot_plug_conflict(config, feature) {
+            let reason = format!("'{feature}' does not work with {setting}; remove one of them");
+            return Err(KeyError::new("hotplug", reason));
+        }
+    }
+    Ok(())
 }
 
 fn check_keyboard(config: &VmConfig) -> Result<(), KeyError> {
