@@ -51,7 +51,7 @@ async fn a_stop_mode_backup_archives_the_current_disks_and_always_restarts_the_v
     until_unlocked(node, "qm config 100").await;
     assert_eq!(status(node, "100").await, "running");
 
-    ok(node, "qm set 100 --sata0 local:0.007").await;
+    ok(node, "qm set 100 --sata0 local:0.008").await;
     assert!(stop_mode_backup(node, async { assert_eq!(setting(node, "100", "lock").await, "backup") }).await);
     assert_eq!(status(node, "100").await, "running");
     ok(node, "qm stop 100").await;
