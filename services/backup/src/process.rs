@@ -17,7 +17,6 @@ use crate::{Job, Result, job::cancelled, parallel::RUNTIME};
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The `main` of the program.
-#[must_use]
 pub fn main() -> ExitCode {
     let mut line = String::new();
     let Some(request) = io::stdin().read_line(&mut line).ok().and_then(|_| serde_json::from_str(&line).ok())

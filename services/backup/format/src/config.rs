@@ -16,7 +16,7 @@ pub fn encode(master: &Key) -> Vec<u8> {
     let candidate = |number: u32| {
         let bytes = master.derive(&format!("polynomial {number}")).0;
         let bits = u64::from_le_bytes(*bytes.first_chunk().expect("a key has 64 bytes"));
-        bits % (1 << DEGREE) | 1 << DEGREE | 1
+        (bits % (1 << DEGREE)) | (1 << DEGREE) | 1
     };
     let polynomial =
         (0..100_000).map(candidate).find(|it| is_irreducible(*it)).expect("one in 27 is irreducible");

@@ -8,6 +8,7 @@ use quorate_formats::{
     paths::{REPLICATION_CFG, STORAGE_CFG},
     replication,
     storage::StorageConfig,
+    syntax::property,
 };
 use quorate_proto::ha::v1::SetResourceRequest;
 use quorate_types::GuestKind;
@@ -54,7 +55,17 @@ fn storages(config: &VmConfig) -> Vec<String> {
         let is_generated = disk.is_cdrom || disk.text.ends_with(":cloudinit");
         !disk.is_unused() && disk.is_replicated && !disk.is_shared && !is_generated
     });
-    disks.filter_map(|disk| volume::storage_of(&disk.text).map(str::to_owned)).collect()
+    let existing = disks.filter_map(|disk| volume::storage_of(&disk.text).map(str::to_owned));
+    let lines = config.values().filter(|(key, _)| references::is_volume_key(key));
+    existing.chain(lines.filter_map(|(_, line)| new_disk_storage(line))).collect()
+}
+
+/// The storage of a line that requests a new disk, which a job would copy.
+fn new_disk_storage(line: &str) -> Option<String> {
+    let volume = property::parts(line).find(|part| matches!(part.key, None | Some("file" | "volume")))?;
+    let (storage, size) = volume.value.split_once(':')?;
+    let is_replicated = property::find(line, "replicate").and_then(property::boolean) != Some(false);
+    (size.parse::<f64>().is_ok() && is_replicated).then(|| storage.to_owned())
 }
 
 pub(super) fn set_resource(request: SetResourceRequest, required: &mut Requirements) {

@@ -38,7 +38,6 @@ const MESSAGE_BYTES: usize = 4096;
 const USAGE: u8 = 2;
 
 /// Entry point of the program. It exits when QEMU or swtpm closes the control channel.
-#[must_use]
 pub fn main() -> ExitCode {
     let arguments: Vec<PathBuf> = env::args_os().skip(1).map(PathBuf::from).collect();
     match &arguments[..] {

@@ -11,8 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::ranges::Ranges;
 
-/// The directory of the handovers in the config store.
-const HANDOVERS: &str = "priv/quorate/jobs/changes";
+/// The directory of the handovers in the config store. It is below that of the backup jobs' state, whose rules it shares.
+fn handovers() -> String {
+    format!("{}/changes", quorate_formats::jobs::record::DIRECTORY)
+}
 
 /// The tracked disks of a VM, by key.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,11 +95,11 @@ impl State {
 
 impl Handover {
     fn path(vmid: Vmid) -> String {
-        format!("{HANDOVERS}/{vmid}.json")
+        format!("{}/{vmid}.json", handovers())
     }
 
     pub(super) async fn publish(&self, registry: &Registry, vmid: Vmid) -> Result<(), Error> {
-        registry.store.ensure_dir(HANDOVERS).await?;
+        registry.store.ensure_dir(&handovers()).await?;
         Ok(registry.store.put(&Self::path(vmid), encode(self), None).await.map(drop)?)
     }
 

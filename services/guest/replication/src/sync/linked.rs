@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use guestd_registry::Registry;
 use quorate_client::Priority;
-use quorate_daemon::client::daemon_channel;
+use quorate_daemon::{client::daemon_channel, status::has_reason};
 use quorate_formats::{
     guest::{VmConfig, references},
     replication::{Job, selection::Selected},
 };
 use quorate_proto::guest::v1::{MoveDiskRequest, backup_service_client::BackupServiceClient};
-use quorate_types::Vmid;
+use quorate_types::{Reason, Vmid};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -76,7 +76,7 @@ pub(super) async fn make_independent(driver: &Driver, job: &Job) -> Result<bool>
             vmid: vmid.get(),
             disk: key.clone(),
             storage: disk.volume.storage().to_owned(),
-            delete: !config.flag("protection") && !has_snapshots(&config, &disk),
+            delete: !has_snapshots(&config, &disk),
             bytes_per_second: driver.rate(job),
             ..Default::default()
         };
@@ -92,7 +92,16 @@ pub(super) async fn make_independent(driver: &Driver, job: &Job) -> Result<bool>
 
 async fn move_disk(registry: &Registry, request: MoveDiskRequest) -> Result<(), Status> {
     let mut guestd = BackupServiceClient::new(daemon_channel(&registry.root, guestd_registry::NAME));
-    let mut events = guestd.move_disk(request).await?.into_inner();
-    while events.message().await?.is_some() {}
-    Ok(())
+    let mut run = async |request: MoveDiskRequest| {
+        let mut events = guestd.move_disk(request).await?.into_inner();
+        while events.message().await?.is_some() {}
+        Ok(())
+    };
+    match run(request.clone()).await {
+        // A protected VM keeps the linked disk as an unused one.
+        Err(status) if has_reason(&status, Reason::GuestProtected) => {
+            run(MoveDiskRequest { delete: false, ..request }).await
+        }
+        result => result,
+    }
 }
