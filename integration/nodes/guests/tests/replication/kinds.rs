@@ -53,6 +53,8 @@ async fn every_vm_of_the_manual_is_protected_while_it_runs_and_survives_its_node
         qm_line(node, &format!("clone 9000 {vmid}")).await;
         assert!(volume(node, vmid, "virtio0").await.contains("base-9000"));
     }
+    // Its linked volume must not be deleted.
+    qm_line(node, "set 103 --protection 1").await;
     let mut running = vec!["100", "101", "102"];
     // cloud-init.md: UEFI variables and a TPM.
     if crate::firmware::has_firmware() {
@@ -78,6 +80,11 @@ async fn every_vm_of_the_manual_is_protected_while_it_runs_and_survives_its_node
     }
     let disks = files(node, "102").into_iter().filter(|name| name.contains("-disk-"));
     assert_eq!(disks.count(), 1, "the linked volume is deleted");
+    assert_eq!(
+        files(node, "103").iter().filter(|name| name.contains("-disk-")).count(),
+        2,
+        "protection keeps it"
+    );
 
     let mut written = Vec::new();
     for vmid in ["101", "102", "103"] {

@@ -5,15 +5,15 @@
 
 use std::time::Duration;
 
-use guestd_registry::Registry;
+use guestd_registry::{Caller, Intent, Registry};
 use quorate_client::Priority;
-use quorate_daemon::{client::daemon_channel, status::has_reason};
+use quorate_daemon::client::daemon_channel;
 use quorate_formats::{
     guest::{VmConfig, references},
     replication::{Job, selection::Selected},
 };
 use quorate_proto::guest::v1::{MoveDiskRequest, backup_service_client::BackupServiceClient};
-use quorate_types::{Reason, Vmid};
+use quorate_types::Vmid;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -60,7 +60,8 @@ pub(super) async fn assume_moved(
 /// Moves the linked disks of a running VM to volumes of their own. Returns whether none is left.
 pub(super) async fn make_independent(driver: &Driver, job: &Job) -> Result<bool> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
-    let config = registry.load_vm_config(vmid).await?.config;
+    let loaded = registry.load_vm_config(vmid).await?;
+    let (may_delete, config) = (loaded.admit(Intent::DeleteDisks, Caller::USER).is_ok(), loaded.config);
     for disk in disks(registry, vmid, &config).await? {
         let is_due = driver.status.lock().next_move.is_none_or(|time| Instant::now() >= time);
         let Some(vm) = round::live_vm(registry, vmid).filter(|_| is_due) else { return Ok(false) };
@@ -76,7 +77,7 @@ pub(super) async fn make_independent(driver: &Driver, job: &Job) -> Result<bool>
             vmid: vmid.get(),
             disk: key.clone(),
             storage: disk.volume.storage().to_owned(),
-            delete: !has_snapshots(&config, &disk),
+            delete: may_delete && !has_snapshots(&config, &disk),
             bytes_per_second: driver.rate(job),
             ..Default::default()
         };
@@ -92,16 +93,7 @@ pub(super) async fn make_independent(driver: &Driver, job: &Job) -> Result<bool>
 
 async fn move_disk(registry: &Registry, request: MoveDiskRequest) -> Result<(), Status> {
     let mut guestd = BackupServiceClient::new(daemon_channel(&registry.root, guestd_registry::NAME));
-    let mut run = async |request: MoveDiskRequest| {
-        let mut events = guestd.move_disk(request).await?.into_inner();
-        while events.message().await?.is_some() {}
-        Ok(())
-    };
-    match run(request.clone()).await {
-        // A protected VM keeps the linked disk as an unused one.
-        Err(status) if has_reason(&status, Reason::GuestProtected) => {
-            run(MoveDiskRequest { delete: false, ..request }).await
-        }
-        result => result,
-    }
+    let mut events = guestd.move_disk(request).await?.into_inner();
+    while events.message().await?.is_some() {}
+    Ok(())
 }
