@@ -38,7 +38,11 @@ const GAPS: &[Gap] = &[
         "--notification-policy= --notification-target=",
         "use a matcher in notifications.cfg",
     ),
-    Gap::ignored("vzdump", "--pbs-change-detection-mode=", "every backup is a full one"),
+    Gap::ignored(
+        "vzdump",
+        "--pbs-change-detection-mode=",
+        "there is no storage type for Proxmox Backup Server",
+    ),
     Gap::ignored("vzdump", "--size=", "a snapshot needs no size"),
     Gap::rejected(
         "vzdump",

@@ -109,7 +109,7 @@ fn unprotected(job: &Job, status: &ReplicationJob, is_running: bool) -> Option<F
             (false, "remove that cause".to_owned())
         }
         _ if !is_running => {
-            (false, format!("its disks are copied only while it runs; run 'qm start {vmid}'"))
+            (false, format!("wait for the copy; if 'pvesr status' shows no progress, run 'qm start {vmid}'"))
         }
         ReplicationState::Syncing | ReplicationState::Pending if status.failures == 0 => {
             (is_first_copy, "wait for the copy; 'pvesr status' shows its progress".to_owned())
