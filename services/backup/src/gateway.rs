@@ -4,7 +4,7 @@
 //! file and its locks exist only in memory: the worker holds the real lock. If the worker dies, restic can change nothing.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     net::Ipv4Addr,
     sync::{
@@ -15,9 +15,11 @@ use std::{
 };
 
 use backup_format::{
-    Id, config,
+    Id,
+    blob::Blob,
+    config,
     crypto::random,
-    document,
+    document, index,
     key_file::{Kdf, KeyFile},
     snapshot::{self, Snapshot},
 };
@@ -46,7 +48,7 @@ use crate::{
 
 /// The largest file; a pack with the largest tree fits.
 const FILE_MAX: u64 = 1 << 30;
-/// The most files in memory.
+/// The most keys, locks and snapshots in memory.
 const IMAGINARY_MAX: usize = 64;
 const CONNECTIONS_MAX: usize = 256;
 
@@ -89,6 +91,8 @@ struct Shared {
     /// The hash of the expected header, so that the time of a comparison reveals nothing.
     authorization: Id,
     imaginary: Mutex<BTreeMap<(Kind, Id), Bytes>>,
+    /// The index files that have an imaginary substitute.
+    replaced: Mutex<BTreeSet<Id>>,
     failure: Mutex<Option<Error>>,
     stored_bytes: AtomicU64,
 }
@@ -133,6 +137,7 @@ impl Gateway {
             imaginary: Mutex::new(
                 files.into_iter().map(|(kind, file)| ((kind, Id::of(&file)), file.into())).collect(),
             ),
+            replaced: Mutex::default(),
             failure: Mutex::default(),
             stored_bytes: AtomicU64::default(),
         });
@@ -141,6 +146,32 @@ impl Gateway {
         let address = format!("rest:http://restic:{token}@{}/", listener.local_addr().map_err(failed)?);
         let server = RUNTIME.spawn(accept(listener, shared.clone())).abort_handle();
         Ok(Self { address, password, token, shown, shared, server })
+    }
+
+    /// Shows restic an index without the selected blobs of these packs. A prune must never see such an index.
+    pub(crate) fn hide_blobs(
+        &self,
+        repository: &Repository,
+        packs: &BTreeSet<Id>,
+        is_hidden: impl Fn(&Blob) -> bool,
+    ) -> Result<()> {
+        if packs.is_empty() {
+            return Ok(());
+        }
+        for (id, _) in repository.backend.list(&repository.name, Kind::Index)? {
+            let mut listed = repository.document(Kind::Index, id, index::BYTES_MAX, index::parse)?;
+            if !listed.iter().any(|pack| packs.contains(&pack.id)) {
+                continue;
+            }
+            for pack in listed.iter_mut().filter(|pack| packs.contains(&pack.id)) {
+                pack.blobs.retain(|blob| !is_hidden(blob));
+            }
+            listed.retain(|pack| !pack.blobs.is_empty());
+            let file = document::encode(&repository.key, &index::encode(listed));
+            self.shared.imaginary.lock().insert((Kind::Index, Id::of(&file)), file.into());
+            self.shared.replaced.lock().insert(id);
+        }
+        Ok(())
     }
 
     /// The first fault of the target. restic would repeat the request for up to 15 minutes.
@@ -234,16 +265,12 @@ impl Shared {
         let is_imaginary =
             matches!(kind, Kind::Key | Kind::Lock) || kind == Kind::Snapshot && !link.has_real_snapshots;
         if name.is_empty() && kind != Kind::Config {
-            let files = if is_imaginary {
-                let files = self.imaginary.lock();
-                files
-                    .iter()
-                    .filter(|((other, _), _)| *other == kind)
-                    .map(|((_, id), file)| (*id, file.len() as u64))
-                    .collect()
-            } else {
-                repository.backend.list(&repository.name, kind)?
-            };
+            let mut files =
+                if is_imaginary { Vec::new() } else { repository.backend.list(&repository.name, kind)? };
+            files.retain(|(id, _)| !self.replaced.lock().contains(id));
+            for ((_, id), file) in self.imaginary.lock().iter().filter(|((other, _), _)| *other == kind) {
+                files.push((*id, file.len() as u64));
+            }
             let items: Vec<_> =
                 files.into_iter().map(|(id, size)| json!({ "name": id, "size": size })).collect();
             let mut response = reply(StatusCode::OK, json!(items).to_string().into());
@@ -261,7 +288,8 @@ impl Shared {
             Method::POST if kind == Kind::Config || Id::of(&body) != id => return Err(denied()),
             Method::POST if is_imaginary => {
                 let mut files = self.imaginary.lock();
-                if files.len() >= IMAGINARY_MAX || body.len() as u64 > snapshot::BYTES_MAX {
+                let count = files.keys().filter(|(other, _)| *other != Kind::Index).count();
+                if count >= IMAGINARY_MAX || body.len() as u64 > snapshot::BYTES_MAX {
                     return Err(denied());
                 }
                 files.insert((kind, id), body);

@@ -5,10 +5,11 @@
 //! | `backend/` | the transports: a directory, restic's REST protocol, rclone |
 //! | `storage.rs`, `cache.rs` | keys, the catalog and listings |
 //! | `repository.rs`, `lock.rs`, `packer.rs` | reading, locking and appending to one repository |
-//! | `save.rs`, `save_disk.rs` | backups |
+//! | `save.rs`, `save_disk.rs`, `audit.rs` | backups, and the packs that they read back |
 //! | `contents.rs`, `restore.rs`, `serve.rs` | files and disks of a backup |
 //! | `restic.rs`, `gateway.rs`, `maintain.rs`, `rootfs.rs` | the work of stock restic |
 
+mod audit;
 mod backend;
 mod cache;
 mod contents;

@@ -7,7 +7,7 @@ use quorate_backup::{
 };
 
 use crate::{
-    Result,
+    Result, audit,
     gateway::{Access, Gateway, View},
     lock::{Lock, Mode},
     repository::{PACK_REMEDY, Repository},
@@ -89,10 +89,26 @@ pub(crate) fn forget(storage: &Storage, forget: &Forget) -> Result<()> {
         }
     }
     if forget.prune {
-        Restic::new(&gateway, &[], &["prune", "--quiet"])
-            .run(storage.job(), &format!("prune {repository}"))?;
+        match prune(repository, &gateway) {
+            // The backups are gone, and a later prune frees their space.
+            Err(error) if error.kind == ErrorKind::Damaged => storage.job().warn(format!(
+                "{error}; no space is freed until the damaged packs, and the backups that need them, are removed"
+            )),
+            result => result?,
+        }
     }
     Ok(())
+}
+
+fn prune(repository: &Repository, gateway: &Gateway) -> Result<()> {
+    // restic keeps any one copy of a blob without reading it, and could delete the only intact one.
+    let overlapping = repository.index_to_write()?.0.overlapping_packs();
+    if !audit::damaged_packs(repository, overlapping, None)?.is_empty() {
+        return Err(ErrorKind::Damaged.error(format!("cannot prune {repository}: it has a damaged pack")));
+    }
+    Restic::new(gateway, &[], &["prune", "--quiet"])
+        .run(&repository.job, &format!("prune {repository}"))
+        .map(drop)
 }
 
 pub(crate) fn check(storage: &Storage, check: &Check) -> Result<()> {

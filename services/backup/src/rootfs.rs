@@ -1,6 +1,9 @@
 //! A container's files, which stock restic reads and writes. It sees only that directory, as a snapshot of its own.
 
-use std::{collections::HashSet, fs};
+use std::{
+    collections::{BTreeSet, HashSet},
+    fs,
+};
 
 use backup_format::{
     Id,
@@ -14,7 +17,7 @@ use quorate_backup::{
 };
 
 use crate::{
-    Result,
+    Result, audit,
     contents::Contents,
     gateway::{Access, Gateway, View},
     lock::Lock,
@@ -36,12 +39,14 @@ pub(crate) struct SavedTree {
     pub(crate) stored_bytes: u64,
 }
 
-/// Stores a directory. restic skips the files whose inode, size and times are as in `last`.
+/// Stores a directory. restic skips the files whose inode, size and times are as in `last`, and reuses nothing
+/// from the `damaged` packs.
 pub(crate) fn save(
     packer: &Packer,
     lock: &Lock,
     source: &TreeSource,
     last: Option<&Stored>,
+    damaged: &BTreeSet<Id>,
     rate: Option<u64>,
 ) -> Result<SavedTree> {
     let repository = packer.repository;
@@ -59,6 +64,7 @@ pub(crate) fn save(
     };
     let attempt = |parent: Option<Id>| {
         let gateway = Gateway::start(repository, Access::Append(lock), View::Only(parent))?;
+        gateway.hide_blobs(repository, damaged, |_| true)?;
         let mut restic = Restic::new(&gateway, &source.wrapper, &["backup", "--json", "--quiet", "."])
             .args(gateway.shown.map(|parent| format!("--parent={parent}")))
             .args(source.excludes.iter().map(exclude))
@@ -77,10 +83,11 @@ pub(crate) fn save(
     };
     let parent = last.map(|last| repository.lookup(packer.index, last.snapshot.tree, ROOTFS)).transpose();
     match parent.and_then(|parent| attempt(parent.flatten().and_then(|node| node.subtree))) {
-        Err(error) if is_loss(&error) && last.is_some() => {
+        // restic fails if it misses data of the parent, and its older releases do not name the cause.
+        Err(error) if (is_loss(&error) || error.kind == ErrorKind::Host) && last.is_some() => {
             repository
                 .job
-                .warn(format!("reading all files, because the previous backup is unreadable ({error})"));
+                .warn(format!("reading all files, because the previous backup may be unreadable ({error})"));
             attempt(None)
         }
         result => result,
@@ -134,5 +141,12 @@ fn show(contents: &Contents, top: Id) -> Result<Gateway> {
         )?;
         level = below.into_inner().into_iter().filter(|id| seen.insert(*id)).collect();
     }
-    Gateway::start(repository, Access::Read, View::Only(Some(top)))
+    // An older restic tries only one copy of a blob, so it must not see a damaged one beside an intact one.
+    let index = &contents.index;
+    let damaged = audit::damaged_packs(repository, index.overlapping_packs(), None)?;
+    let gateway = Gateway::start(repository, Access::Read, View::Only(Some(top)))?;
+    gateway.hide_blobs(repository, &damaged, |blob| {
+        index.find(blob.kind, &blob.id).iter().any(|copy| !damaged.contains(&index.pack(copy.pack)))
+    })?;
+    Ok(gateway)
 }

@@ -17,7 +17,7 @@ use quorate_backup::{
 };
 
 use crate::{
-    Result,
+    Result, audit,
     job::Meter,
     lock::{Lock, Mode},
     maintain,
@@ -33,8 +33,15 @@ const LABELS_MAX: usize = 64 << 10;
 pub(crate) fn save(storage: &Storage, save: &Save) -> Result<Saved> {
     validate(save)?;
     let repository = &storage.repository_to_write(&save.repository)?;
-    let (lock, index) = maintain::lock_to_write(repository)?;
+    let (lock, mut index) = maintain::lock_to_write(repository)?;
     let earlier = storage.history(repository)?.current();
+    let previous = earlier.iter().map(|stored| stored.snapshot.time).rfind(|time| *time <= save.time);
+    let due = audit::due_packs(&index, previous.unwrap_or(0)..save.time);
+    let damaged = audit::damaged_packs(repository, due, save.rate)?;
+    if !damaged.is_empty() {
+        storage.job().log("the data of damaged packs is backed up again".to_owned());
+        index.exclude(&damaged);
+    }
     let packer = Packer::new(repository, &index);
     let meter = Meter::new(storage.job(), save.disks.iter().map(|disk| disk.bytes).sum(), save.rate);
     let mut snapshot = Snapshot { time: save.time, labels: save.labels.clone(), ..Snapshot::default() };
@@ -48,7 +55,7 @@ pub(crate) fn save(storage: &Storage, save: &Save) -> Result<Saved> {
         reports.push(report);
     }
     if let Some(source) = &save.tree {
-        let saved = rootfs::save(&packer, &lock, source, earlier.last(), save.rate)?;
+        let saved = rootfs::save(&packer, &lock, source, earlier.last(), &damaged, save.rate)?;
         nodes.push(Node::directory(ROOTFS, save.time, saved.tree));
         snapshot.bytes += saved.bytes;
         stored_bytes += saved.stored_bytes;

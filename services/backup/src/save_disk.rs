@@ -1,6 +1,6 @@
 //! Backs up one disk from an NBD export, and decides which chunks must be read.
 
-use std::{ops::Range, os::unix::net::UnixStream, sync::mpsc, thread};
+use std::{os::unix::net::UnixStream, sync::mpsc, thread};
 
 use backup_format::{
     Id,
@@ -17,6 +17,7 @@ use quorate_nbd::{Nbd, NbdError, Pipeline};
 
 use crate::{
     Result,
+    audit::is_audited,
     contents::{IMAGE, Image},
     job::Meter,
     packer::Packer,
@@ -25,8 +26,6 @@ use crate::{
     storage::Stored,
 };
 
-/// The seconds within which the backups read every clean chunk once.
-const AUDIT_PERIOD: u64 = 30 * 24 * 3600;
 /// The range of one query of the block status.
 const STATUS_BYTES: u64 = 1 << 30;
 /// The bytes of the reads in flight.
@@ -167,14 +166,6 @@ fn describe(source: &DiskSource, parent: Option<&Parent>, earlier: &[Stored]) ->
     kept.map(|chunk_bytes| Disk { chunk_bytes, ..fresh.clone() }).filter(is_valid_disk).unwrap_or(fresh)
 }
 
-/// Whether a clean chunk is read anyway. The audit sweeps the disk with the clock, so it needs no state.
-fn is_audited(number: usize, count: usize, between: Range<i64>) -> bool {
-    let position = |time: i64| i128::from(time) * count as i128 / i128::from(AUDIT_PERIOD);
-    let (first, last) = (position(between.start), position(between.end));
-    // After the clock was set back, it is unknown how much time has passed.
-    last < first || (number as i128 - first).rem_euclid(count as i128) <= last - first
-}
-
 /// Whether each chunk may hold anything but zeros.
 fn allocation(nbd: &mut Nbd<UnixStream>, image: &Image, meter: &Meter, name: &str) -> Result<Vec<bool>> {
     let (mut has_data, mut offset) = (vec![false; image.chunks.len()], 0);
@@ -254,26 +245,5 @@ impl Reader<'_> {
             image.chunks[number] = id;
         }
         Ok(numbers.iter().map(|number| image.length(*number) as u64).sum())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_audit_covers_the_disk_in_thirty_days_and_reads_little_more() {
-        for (count, interval) in
-            [(1, 3600), (1000, 3600), (1000, 86_400), (77, 7 * 86_400), (50, 40 * 86_400)]
-        {
-            let (start, mut reads) = (1_800_000_123, vec![0; count]);
-            let backups = AUDIT_PERIOD.div_ceil(interval);
-            for time in (0..backups).map(|backup| (start + backup * interval).cast_signed()) {
-                let between = time..time + interval.cast_signed();
-                (0..count).filter(|it| is_audited(*it, count, between.clone())).for_each(|it| reads[it] += 1);
-            }
-            assert!(!reads.contains(&0), "{count} chunks, every {interval} s");
-            assert!(reads.iter().sum::<u64>() <= count as u64 * 5 / 4 + backups + 1);
-        }
     }
 }

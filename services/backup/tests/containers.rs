@@ -10,6 +10,8 @@ use quorate_backup::{
     ErrorKind,
     operation::{Attachment, Browse, Check, Dump, Forget, ReadTexts, RestoreTree, Save, TreeSource},
 };
+use rand::{Rng as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
 use test_support::skip::not_tested;
 
 use crate::support::{Site, current, has_programs, succeed};
@@ -86,6 +88,34 @@ fn the_latest_restic_backs_up_and_restores_files() {
     if let Some(directory) = current("").filter(|_| has_programs()) {
         exercise(&["env".into(), format!("PATH={}:/usr/bin", directory.display())]);
     }
+}
+
+#[test]
+fn files_in_a_damaged_pack_are_stored_again() {
+    if !has_programs() {
+        return;
+    }
+    let site = Site::new();
+    let (root, copy) = (site.path("root[1]"), site.path("copy"));
+    for directory in [&root, &copy] {
+        fs::create_dir(directory).unwrap();
+    }
+    let mut content = vec![0; 100_000];
+    ChaCha8Rng::seed_from_u64(1).fill_bytes(&mut content);
+    fs::write(root.join("file"), &content).unwrap();
+    site.ok(save(&site, 100, &[]));
+    let directories = fs::read_dir(site.path(&format!("store/{CONTAINER}/data"))).unwrap().flatten();
+    let packs = directories.flat_map(|directory| fs::read_dir(directory.path()).unwrap().flatten());
+    let pack = packs.max_by_key(|pack| pack.metadata().unwrap().len()).unwrap().path();
+    let mut damaged = fs::read(&pack).unwrap();
+    damaged[50_000] ^= 1;
+    fs::write(&pack, damaged).unwrap();
+
+    let backup = site.ok(save(&site, 100 + 30 * 24 * 3600, &[])).backup.reference;
+    assert!(site.log().contains("is damaged"));
+    let (excludes, wrapper) = (Vec::new(), Vec::new());
+    site.ok(RestoreTree { backup, directory: copy.clone(), excludes, wrapper, rate: None });
+    assert!(fs::read(copy.join("file")).unwrap() == content);
 }
 
 #[test]

@@ -67,6 +67,35 @@ fn a_damaged_pack_is_named_and_its_removal_lets_the_next_backup_repair_the_older
 }
 
 #[test]
+fn a_backup_stores_the_data_of_a_damaged_pack_again_and_no_prune_loses_it() {
+    if !has_programs() {
+        return;
+    }
+    let site = Site::new();
+    let mut guest = Guest::new(&site, 8);
+    let first = guest.back_up(&site).backup;
+    let pack = site.files("data").remove(0);
+    let name = pack.file_name().unwrap().to_str().unwrap();
+    flip(&pack);
+    guest.time += 30 * 24 * 3600;
+    let second = guest.back_up(&site);
+    assert!(second.stored_bytes > 7 * CHUNK && site.log().contains(name), "{second:?}");
+    let third = guest.back_up(&site);
+    assert!(third.stored_bytes < CHUNK && site.log().contains(name), "{third:?}");
+
+    site.ok(Forget { repository: VM.into(), ids: vec![first.reference.id], prune: true });
+    assert!(site.log().contains("no space is freed") && pack.exists());
+    assert!(site.restore(&third.backup, true).unwrap() == guest.image);
+
+    // This is the remedy in the manual.
+    fs::rename(&pack, site.path("damaged")).unwrap();
+    let fourth = guest.back_up(&site).backup;
+    site.ok(Forget { repository: VM.into(), ids: vec![second.backup.reference.id], prune: true });
+    assert!(!site.log().contains("no space is freed"));
+    site.assert_stock_reads(&fourth, &guest.image);
+}
+
+#[test]
 fn a_backup_after_any_other_damage_is_complete() {
     if !has_programs() {
         return;

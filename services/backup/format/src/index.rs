@@ -1,5 +1,7 @@
 //! The files in `index/`, and the table of blobs that they form.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -106,6 +108,30 @@ impl Index {
     #[must_use]
     pub fn pack(&self, number: u32) -> Id {
         self.packs[number as usize]
+    }
+
+    /// The names of all packs that were added. A name may be repeated.
+    #[must_use]
+    pub fn packs(&self) -> &[Id] {
+        &self.packs
+    }
+
+    /// The packs with a blob that another pack also has.
+    #[must_use]
+    pub fn overlapping_packs(&self) -> BTreeSet<Id> {
+        let mut packs = BTreeSet::new();
+        for [left, right] in self.locations.array_windows::<2>() {
+            let names = [self.pack(left.pack), self.pack(right.pack)];
+            if (left.blob.kind, left.blob.id) == (right.blob.kind, right.blob.id) && names[0] != names[1] {
+                packs.extend(names);
+            }
+        }
+        packs
+    }
+
+    /// Removes the blobs of these packs.
+    pub fn exclude(&mut self, packs: &BTreeSet<Id>) {
+        self.locations.retain(|location| !packs.contains(&self.packs[location.pack as usize]));
     }
 }
 
