@@ -20,11 +20,14 @@ use quorate_formats::{
 
 use super::{Line, Vm, memory_mib};
 
-/// The memory that cannot be removed, in MiB. The guest boots from it.
+/// The least memory that cannot be removed, in MiB. The guest boots from it.
 const BASE_MIB: u64 = 1024;
 /// The size of the first DIMMs, in MiB. It doubles after each [`DIMMS_PER_SIZE`] of them.
 const FIRST_DIMM_MIB: u64 = 512;
 const DIMMS_PER_SIZE: u64 = 32;
+/// The most DIMMs of a start. Each is a memory region, of which vhost takes 64 by default (`max_mem_regions`), and QEMU would not
+/// start with more. The rest is left to the firmware, the devices and the DIMMs that are added later.
+const DIMMS_AT_START_MAX: u64 = 32;
 /// The most DIMMs that QEMU's ACPI tables describe.
 const SLOTS_MAX: u64 = 255;
 /// The width of a physical address that QEMU gives a CPU model.
@@ -96,7 +99,7 @@ impl Slots {
     fn new(mib: u64, address_bits: u32) -> Option<Self> {
         // Half of the address space, and at most 4 TiB.
         let max_mib = 1 << ((address_bits & !1).clamp(21, 43) - 21);
-        let dimms = dimms_within(mib.saturating_sub(BASE_MIB));
+        let dimms = dimms_within(mib.saturating_sub(BASE_MIB)).min(DIMMS_AT_START_MAX);
         let slots = Self { base_mib: mib - mib_of(dimms), max_mib, dimms };
         (address_bits >= LEAST_BITS && mib <= max_mib && slots.count() > 0).then_some(slots)
     }
@@ -242,7 +245,7 @@ mod tests {
 
     #[test]
     fn every_size_starts_and_changes_by_whole_dimms() {
-        for (mib, base_mib, dimms) in [(64, 64, 0), (1024, 1024, 0), (3000, 1464, 3), (18_432, 1024, 33)] {
+        for (mib, base_mib, dimms) in [(64, 64, 0), (1024, 1024, 0), (3000, 1464, 3), (17_408, 1024, 32)] {
             let slots = Slots::new(mib, 40).unwrap();
             assert_eq!((slots.base_mib, slots.dimms, slots.dimms_for(mib)), (base_mib, dimms, Ok(dimms)));
             let pluggable = Pluggable { cpus: Some(2), memory: Some(slots) };
@@ -253,6 +256,14 @@ mod tests {
         assert!(slots.dimms_for(512).unwrap_err().contains("1024 to 128000 MiB"));
         assert_eq!([Slots::new(2048, 36), Slots::new(1 << 20, 40)], [None; 2]);
         assert_eq!(Slots::new(2048, 52).unwrap().count(), SLOTS_MAX);
+    }
+
+    #[test]
+    fn a_large_vm_starts_with_fewer_dimms_than_vhost_has_regions() {
+        let line = line("hotplug: memory\nmemory: 131072\n");
+        assert!(line.contains("-m size=114688M,"), "{line}");
+        assert_eq!(line.matches("pc-dimm").count(), 32);
+        assert_eq!(Slots::new(131_072, 40).unwrap().dimms_for(139_264), Ok(40));
     }
 
     #[test]
