@@ -2,8 +2,10 @@
 
 use std::fs;
 
-use cluster_tests::{Lab, cli};
-use guest_tests::{containers, counted, create, done, pid, run, run_refused, setting};
+use cluster_tests::{Lab, cli, wait};
+use guest_tests::{containers, counted, create, done, pid, qm_line, run, run_ok, run_refused, setting};
+use playground::Node;
+use serde_json::Value;
 
 use super::fixture::{MIB, Model, PASSWORD, Vault, backups, content, has_tools, image, newest, ok};
 
@@ -119,7 +121,7 @@ async fn long_a_server_that_dies_fails_the_backup_and_leaves_the_guest_alone() {
     done(node, &["start", "100"]).await;
     let process = pid(node, "100").await;
     let strike = async {
-        cluster_tests::wait::until("the backup writes", async || {
+        wait::until("the backup writes", async || {
             if vault.repositories("qemu-100").is_empty() {
                 Err("it has no repository".to_owned())
             } else {
@@ -137,4 +139,116 @@ async fn long_a_server_that_dies_fails_the_backup_and_leaves_the_guest_alone() {
     assert_eq!((pid(node, "100").await, setting(node, "100", "lock").await), (process, String::new()));
     let nodes = done(node, &["monitor", "100", "--qmp", r#"{"execute": "query-named-block-nodes"}"#]).await;
     assert!(!nodes.contains("kept-"), "{nodes}");
+}
+
+/// Calls `METHOD PATH` below the node's REST API with a token. Returns the data, or the status and the response.
+async fn request(node: &Node, token: &str, call: &str) -> Result<Value, String> {
+    let mut words = call.split(' ');
+    let (method, path) = words.next().zip(words.next()).expect("the call has a method and a path");
+    let mut curl = tokio::process::Command::new("curl");
+    curl.args(["-sk", "--noproxy", "*", "-w", "\n%{http_code}", "-X", method, "-H", token]);
+    curl.args(words.flat_map(|field| ["--data-urlencode", field]));
+    curl.arg(format!("https://{}:8006/api2/json/nodes/{}/{path}", node.address(), node.name()));
+    let output = curl.output().await.expect("curl is installed");
+    let output = String::from_utf8_lossy(&output.stdout);
+    match output.rsplit_once('\n').expect("curl prints the status") {
+        (reply, "200") => Ok(serde_json::from_str::<Value>(reply).expect("it is JSON")["data"].take()),
+        (reply, status) => Err(format!("status {status}: {reply}")),
+    }
+}
+
+/// The same, but also waits for a task, whose failure is an error.
+async fn rest(node: &Node, token: &str, call: &str) -> Result<Value, String> {
+    let data = request(node, token, call).await?;
+    let Some(upid) = data.as_str().filter(|text| text.starts_with("UPID:")) else { return Ok(data) };
+    let call = format!("GET tasks/{upid}/status");
+    let outcome = wait::until("the task has ended", async || {
+        let status = request(node, token, &call).await.expect("a user sees their own task");
+        status["exitstatus"].as_str().map(str::to_owned).ok_or_else(|| status.to_string())
+    })
+    .await;
+    if outcome == "OK" || outcome.starts_with("WARNINGS") { Ok(Value::Null) } else { Err(outcome) }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "adds a login to the first test"]
+async fn long_a_tenant_uses_only_the_backups_of_their_present_guest() {
+    if !has_tools() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    let _vault = Vault::in_directory(node).await;
+    for vmid in [100, 101] {
+        qm_line(node, &format!("create {vmid} --scsi0 local:0.001")).await;
+        ok(node, &format!("vzdump {vmid} --storage vault")).await;
+    }
+    let foreign = backups(node).await;
+    qm_line(node, "destroy 100").await;
+    qm_line(node, "create 100 --scsi0 local:0.001").await;
+    ok(node, "pvesh create /access/users --userid al@pve").await;
+    ok(node, "pvesh set /access/acl --path /vms/100 --roles PVEVMAdmin --users al@pve").await;
+    ok(node, "pvesh set /access/acl --path /storage --roles PVEDatastoreUser --users al@pve").await;
+    let add = ["create", "/access/users/al@pve/token/t", "--privsep", "0", "--output-format", "json"];
+    let created: Value = serde_json::from_str(&run_ok(node, "pvesh", &add).await).unwrap();
+    let token = format!("Authorization: PVEAPIToken=al@pve!t={}", created["value"].as_str().unwrap());
+
+    rest(node, &token, "POST vzdump vmid=100 storage=vault").await.unwrap();
+    let listed = rest(node, &token, "GET storage/vault/content").await.unwrap();
+    let [own] = &listed.as_array().unwrap()[..] else { panic!("{listed}") };
+    assert!(foreign.len() == 2 && foreign.iter().all(|other| other["volid"] != own["volid"]), "{listed}");
+    let calls = |backup: &Value| {
+        let id = backup["volid"].as_str().unwrap();
+        [
+            format!("GET vzdump/extractconfig?volume={id}"),
+            format!("POST qemu vmid=100 force=1 storage=local archive={id}"),
+            format!("PUT storage/vault/content/{id} notes=mine"),
+            format!("DELETE storage/vault/content/{id}"),
+        ]
+    };
+    for call in foreign.iter().flat_map(calls) {
+        let error = rest(node, &token, &call).await.unwrap_err();
+        assert!(error.starts_with("status 403") || error.contains("Datastore.Allocate"), "{call}: {error}");
+    }
+    for call in calls(own) {
+        rest(node, &token, &call).await.unwrap_or_else(|error| panic!("{call}: {error}"));
+    }
+    let ids = |backups: &[Value]| Vec::from_iter(backups.iter().map(|backup| backup["volid"].clone()));
+    assert_eq!(ids(&backups(node).await), ids(&foreign));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for a schedule"]
+async fn long_a_job_prunes_the_unprotected_backups_of_a_restored_guest_without_a_creation_record() {
+    if !has_tools() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    let vault = Vault::in_directory(node).await;
+    qm_line(node, "create 100 --name web --scsi0 local:0.001").await;
+    cli::put(node, "priv/quorate/jobs/created/100.json", r#"{"format_version":1,"time":0}"#).await;
+    ok(node, "vzdump 100 --storage vault --protected 1").await;
+    let protected = newest(node).await;
+    ok(node, "vzdump 100 --storage vault").await;
+    let unprotected = newest(node).await;
+    qm_line(node, "destroy 100").await;
+    ok(node, &format!("qmrestore {unprotected} 100 --unique 0")).await;
+
+    let job = "vzdump: often\n\tvmid 100\n\tstorage vault\n\tprune-backups keep-last=1\n\tschedule";
+    cli::put(node, "jobs.cfg", &format!("{job} *:*:0/2\n")).await;
+    wait::until("the job has pruned the backup from before the restore", async || {
+        let listed = Value::from(backups(node).await).to_string();
+        if listed.contains(&unprotected) { Err(listed) } else { Ok(()) }
+    })
+    .await;
+    cli::put(node, "jobs.cfg", &format!("{job} 2199-1-1\n")).await;
+    wait::until("the last run has ended", async || {
+        let record = cli::done(node, &["cfg", "get", "priv/quorate/jobs/100.json"]).await;
+        if record.contains("2199-1-1") && record.contains(r#""run":null"#) { Ok(()) } else { Err(record) }
+    })
+    .await;
+    let listed = backups(node).await;
+    assert!(listed.len() == 2 && listed.iter().any(|backup| backup["volid"] == protected), "{listed:?}");
+    assert_eq!(vault.repositories("qemu-100").len(), 1);
 }
