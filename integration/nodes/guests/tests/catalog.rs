@@ -111,6 +111,7 @@ async fn guests_are_created_from_verified_images_of_the_catalog() {
     pveam(node, &format!("remove local:vztmpl/{}", ubuntu[1])).await;
 
     pct(node, &["create", "101", &volume, "--rootfs", "local:0.016", "--start"]).await;
+    qm_line(node, "set 100 --delete virtio0").await;
     qm_line(node, &format!("set 100 --virtio0 local:0,import-from=local:import/{IMAGE}")).await;
     assert!(!run(node, "pveam", &["remove", "local:100/vm-100-disk-0.raw"]).await.ok);
     pveam(node, &format!("remove {volume}")).await;

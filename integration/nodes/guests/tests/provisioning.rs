@@ -113,6 +113,9 @@ async fn images_are_imported_in_every_form_and_bad_ones_leave_nothing_behind() {
     let raw = fs::metadata(file_of(node, "100", "scsi0").await).expect("a disk");
     assert!(raw.blocks() * 512 < 4 << 20, "the disk is sparse");
     qm_line(lab.node(2), "set 100 --scsi1 nas:0,import-from=nas:import/web.vmdk,format=qcow2").await;
+    let retry =
+        refused_line(node, &format!("set 100 --scsi0 local:0,import-from={source}"), "KEY_INVALID").await;
+    assert!(retry.contains("already has"), "{retry}");
     let mut relative = node.command("qm");
     let output =
         relative.args(["importdisk", "100", "cloud.img", "local"]).current_dir(node.root().as_path());
@@ -187,6 +190,10 @@ async fn linked_and_full_clones_of_a_template_run_on_any_node() {
     let (node, other) = (lab.node(1), lab.node(2));
     create(node, "900", &["--net0", "virtio", "--ide2", "local:cloudinit"]).await;
     qm_line(node, "set 900 --efidisk0 local:1 --tpmstate0 local:1").await;
+    for key in ["efidisk0", "tpmstate0"] {
+        let retry = refused_line(node, &format!("set 900 --{key} local:1"), "KEY_INVALID").await;
+        assert!(retry.contains("already has"), "{retry}");
+    }
     assert!(setting(node, "900", "efidisk0").await.contains("efitype=4m"));
     assert!(setting(node, "900", "tpmstate0").await.contains("version=v2.0"));
     let error = refused_line(node, "clone 900 --full 0", "FIELD_INVALID").await;

@@ -20,7 +20,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::{
     boot_disk,
-    container::resolve_container_value,
+    container::{check_mounts, resolve_container_value},
     live_change, live_limits,
     vm::{check_tpm_version, resolve_value},
 };
@@ -163,8 +163,9 @@ pub(crate) async fn change_config(
     if is_running && guest.kind == GuestKind::Container {
         defer_dns_changes(&before, &mut guest.config);
     }
-    if guest.kind == GuestKind::Vm {
-        checks::settings::check_change(guests, &before, &guest.config).await?;
+    match guest.kind {
+        GuestKind::Vm => checks::settings::check_change(guests, &before, &guest.config).await?,
+        GuestKind::Container => check_mounts(&before, &guest.config)?,
     }
     cloud_init::complete(vmid, &mut guest.config, entries)?;
     let mut warnings = checks::settings::warnings_of(guest.kind, entries);

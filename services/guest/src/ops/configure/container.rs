@@ -9,7 +9,7 @@ use guestd_container::{
 use guestd_registry::{LoadedConfig, engine::Operation};
 use quorate_formats::guest::{
     VmConfig,
-    container::{Interface, Mount, Source},
+    container::{Interface, Mount, ROOTFS, Source},
     keys::KeyError,
     network,
     volume::Format,
@@ -76,6 +76,28 @@ pub(crate) async fn resolve_container_value(
     }
 }
 
+/// Rejects a change after which the container's file systems could not be mounted together. A fault that is already stored does
+/// not block it.
+pub(crate) fn check_mounts(before: &VmConfig, after: &VmConfig) -> Result<(), KeyError> {
+    if check_next_mounts(before).is_ok() { check_next_mounts(after) } else { Ok(()) }
+}
+
+fn check_next_mounts(config: &VmConfig) -> Result<(), KeyError> {
+    let mut next = config.clone();
+    next.apply_pending();
+    let mounts = Mount::all(&next)?;
+    let exclusive = || mounts.iter().filter(|mount| !mount.is_read_only || mount.key == ROOTFS);
+    for (index, mount) in exclusive().enumerate() {
+        if let Some(volume) = mount.volume()
+            && let Some(first) = exclusive().take(index).find(|other| other.volume() == Some(volume))
+        {
+            let reason = format!("{} has the same volume, {volume}; delete one of them", first.key);
+            return Err(KeyError::new(&mount.key, reason));
+        }
+    }
+    Ok(())
+}
+
 /// Completes a value that needs no volume: a NIC without a MAC address gets one, and a script must be executable.
 pub(crate) async fn resolve_plain_value(guests: &Guests, key: &str, value: &str) -> Result<String, Error> {
     if key == hookscript::KEY {
@@ -95,4 +117,26 @@ pub(crate) async fn renew_mac_addresses(
 ) -> Result<(), Error> {
     let prefix = mac_prefix(guests).await?;
     renew_addresses(config, prefix.as_deref(), rand::random).map_err(Error::setting(vmid))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_cannot_put_a_volume_or_a_path_on_two_mount_points() {
+        let valid = "rootfs: local:101/vm-101-disk-0.raw\nmp0: local:101/vm-101-disk-1.raw,mp=/a\n";
+        let config = |more: &str| VmConfig::parse(format!("{valid}{more}\n").as_bytes()).unwrap();
+        for (more, is_valid) in [
+            ("mp1: local:101/vm-101-disk-2.raw,mp=/b", true),
+            ("mp1: local:101/vm-101-disk-1.raw,mp=/b", false),
+            ("mp1: local:101/vm-101-disk-0.raw,mp=/b", false),
+            ("mp1: local:101/vm-101-disk-2.raw,mp=/a", false),
+            ("[PENDING]\nmp1: local:101/vm-101-disk-1.raw,mp=/b", false),
+            ("[PENDING]\ndelete: mp0\nmp1: local:101/vm-101-disk-1.raw,mp=/b", true),
+        ] {
+            assert_eq!(check_mounts(&config(""), &config(more)).is_ok(), is_valid, "{more}");
+            assert_eq!(check_mounts(&config(more), &config(more)), Ok(()), "{more}");
+        }
+    }
 }

@@ -24,7 +24,7 @@ use crate::{
     error::Error,
     guests::Guests,
     ops::disk::{
-        import::{begin_imports, import_entries},
+        import::{begin_imports, check_not_repeated, import_entries},
         templates::make_template,
         unlink,
     },
@@ -58,6 +58,9 @@ pub(crate) async fn set_config(
     let operation = imports.as_ref().map_or(&plain, |task| &task.operation);
     let changed = async {
         if let Some(task) = &imports {
+            if request.digest.is_empty() {
+                Box::pin(check_not_repeated(guests, task, &request.entries)).await?;
+            }
             import_entries(guests, task, &mut request.entries).await?;
         }
         change_config(guests, operation, &request).await

@@ -4,6 +4,7 @@
 
 use std::{ops::ControlFlow, sync::Arc};
 
+use guest_core::new_volume;
 use guestd_registry::{engine::Operation, task::ProgressSink};
 use guestd_volumes::Place;
 use quorate_formats::{
@@ -54,6 +55,27 @@ pub(crate) async fn begin_imports(
     let task = Task::begin(guests, vmid, ProgressSink::new(|_| ()))?;
     task.cancel_with(abandoned);
     Ok(Some(task))
+}
+
+/// Rejects an import for a key that already has a volume of the image's size on that storage, as after a lost response.
+pub(crate) async fn check_not_repeated(
+    guests: &Guests,
+    task: &Task,
+    entries: &[ConfigEntry],
+) -> Result<(), Error> {
+    let config = guests.load_latest_config(task.operation.vmid()).await?.config;
+    for ConfigEntry { key, value } in entries {
+        let options = Properties::parse(value, Some("file")).unwrap_or_default();
+        let file = options.get("file").or(options.get("volume")).unwrap_or_default();
+        if let Some(source) = options.get(OPTION)
+            && let Some(storage) = file.strip_suffix(":0")
+            && new_volume::has_volume_on(&config, key, storage)
+        {
+            let (image, _) = import_source(guests, task, source).await.map_err(Error::about_key(key))?;
+            new_volume::check_size_is_new(&config, key, storage, image.virtual_bytes)?;
+        }
+    }
+    Ok(())
 }
 
 /// Performs the imports among validated entries, and replaces them by their volumes.

@@ -13,7 +13,8 @@ const SNAPSHOTS_MAX: usize = 2;
 async fn persist(node: &Node, line: &str) {
     wait::within(line, PATIENCE, async || {
         let said = qm(node, &Vec::from_iter(line.split_whitespace())).await;
-        if said.ok { Ok(()) } else { Err(said.err) }
+        // An attempt that has lost its response may have added the disk.
+        if said.ok || said.err.contains("perhaps from an earlier attempt") { Ok(()) } else { Err(said.err) }
     })
     .await;
 }
