@@ -95,8 +95,11 @@ async fn plans_respect_memory_and_say_which_guest_fits_nowhere() {
         (status(third, "300").await.as_str(), json_of(third, "capacity").await.0),
         ("stopped", Some(0))
     );
-    qm_line(third, "set 300 --memory 32").await;
+    qm_line(third, "set 300 --memory 32 --hotplug memory").await;
     qm_line(third, "start 300").await;
+    let said = guest_tests::qm(third, &["set", "300", "--memory", "544"]).await;
+    assert!(said.ok && said.err.contains("requires failover capacity: if node 'hp1'"), "{said:?}");
+    qm_line(third, "set 300 --revert memory").await;
     qm_line(third, "stop 300").await;
 
     cli::put(third, "datacenter.cfg", "").await;

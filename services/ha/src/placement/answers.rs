@@ -1,8 +1,11 @@
 //! The answers of `PlacementService` for a given model. No I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use placement_core::{Cluster, Explanation, Mode, NodeState, Outcome, Plan, Planner, Request};
+use placement_core::{Cluster, Explanation, Mode, Needs, NodeState, Outcome, Plan, Planner, Request};
 use quorate_proto::ha::v1::{self as api, explain_guest_request::Scenario};
 
 use super::convert;
@@ -155,11 +158,35 @@ pub(super) fn lose_quorum(response: &mut api::GetCapacityResponse, name: &str, l
 /// How the start of a guest reduces the failover capacity; `None` if it does not. A cluster that is already short may start
 /// what makes it no worse.
 pub(super) fn loss_by_start(model: &Cluster, vmid: u32) -> Result<Option<String>> {
+    loss_by_running(model, vmid, true)
+}
+
+/// Like [`loss_by_start`], with the memory of `next` if that is more. An active guest gets that memory on its own node.
+pub(super) fn loss_with_pending(mut model: Cluster, vmid: u32, next: &Needs) -> Result<Option<String>> {
+    let guest = model.guests.get_mut(&vmid).ok_or(Error::UnknownVm(vmid))?;
+    let added = next.memory.saturating_sub(guest.needs.memory);
+    if added == 0 {
+        return loss_by_start(&model, vmid);
+    }
+    let needs = Arc::make_mut(&mut guest.needs);
+    (needs.memory, needs.spare_memory) = (next.memory, next.spare_memory);
+    // The node's measurement does not include the added memory yet.
+    if guest.is_active
+        && guest.is_settled
+        && let Some(memory) = model.nodes.get_mut(&guest.node).and_then(|node| node.memory.as_mut())
+    {
+        memory.measured_free = memory.measured_free.map(|free| free.saturating_sub(added));
+    }
+    let may_move = !guest.is_active;
+    loss_by_running(&model, vmid, may_move)
+}
+
+fn loss_by_running(model: &Cluster, vmid: u32, may_move: bool) -> Result<Option<String>> {
     let guest = model.guests.get(&vmid).ok_or(Error::UnknownVm(vmid))?;
     let mut before = Planner::new(model);
     before.set_guest(vmid, &guest.node, None, false);
     // HA starts it elsewhere if its own node has no room or is not permitted.
-    let chosen = before.select(&Request::new(vmid, Mode::Start)).filter(|_| guest.is_ha);
+    let chosen = before.select(&Request::new(vmid, Mode::Start)).filter(|_| guest.is_ha && may_move);
     let mut after = before.clone();
     after.set_guest(vmid, chosen.unwrap_or(&guest.node), None, true);
     let loss = |node: &String| {
@@ -174,9 +201,7 @@ pub(super) fn loss_by_start(model: &Cluster, vmid: u32) -> Result<Option<String>
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use placement_core::{Guest, Memory, Needs, Node};
+    use placement_core::{Guest, Memory, Node};
 
     use super::*;
 
@@ -206,6 +231,15 @@ mod tests {
         let short = model(&[&[(100, "a", 101, true)], &stopped[..]].concat());
         assert_eq!(loss_by_start(&short, 201).unwrap(), None);
         assert!(matches!(loss_by_start(&short, 999), Err(Error::UnknownVm(999))));
+    }
+
+    #[test]
+    fn memory_that_a_running_guest_is_to_get_counts() {
+        let loss = |mib: u64| {
+            let running = model(&[(100, "a", 60, true), (200, "b", 20, true)]);
+            loss_with_pending(running, 200, &Needs { memory: mib << 20, ..Needs::default() }).unwrap()
+        };
+        assert_eq!([10, 20, 40, 41].map(|mib| loss(mib).is_some()), [false, false, false, true]);
     }
 
     #[test]

@@ -15,16 +15,22 @@ mod quorum;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use ha_core::{File, Sid, model::awaits_restart};
+use placement_core::Needs;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel},
     status,
 };
-use quorate_formats::{datacenter::DatacenterConfig, ha::resources, paths::DATACENTER_CFG};
+use quorate_formats::{
+    datacenter::DatacenterConfig,
+    guest::VmConfig,
+    ha::resources,
+    paths::{self, DATACENTER_CFG},
+};
 use quorate_proto::ha::v1::{
     self as api, explain_guest_request::Scenario, placement_service_server::PlacementService,
 };
-use quorate_types::Reason;
+use quorate_types::{GuestKind, Reason, Vmid};
 use tokio::{
     sync::{Mutex, MutexGuard, Semaphore},
     time::Instant,
@@ -57,6 +63,7 @@ static PLANNING: Semaphore = Semaphore::const_new(2);
 #[derive(Clone)]
 pub(crate) struct Service {
     models: Models,
+    store: Store,
     quorumd: DaemonChannel,
     summary: Arc<Mutex<Option<Summary>>>,
     /// It is apart from the summary, which is locked during a computation.
@@ -128,7 +135,14 @@ impl Summary {
 impl Service {
     pub(crate) fn new(root: &Root, models: Models, assessor: Assessor) -> Self {
         let quorumd = daemon_channel(root, "quorumd");
-        Self { models, quorumd, summary: Arc::default(), unplaced: Arc::default(), assessor }
+        Self {
+            models,
+            store: Store::new(root),
+            quorumd,
+            summary: Arc::default(),
+            unplaced: Arc::default(),
+            assessor,
+        }
     }
 
     /// The verdicts on all HA guests. It works without quorum, and waits for no other daemon.
@@ -163,6 +177,18 @@ impl Service {
         *last =
             Some(Summary { view, time: Instant::now(), cost: started.elapsed(), response: response.clone() });
         Ok(response)
+    }
+
+    /// A guest's needs after its pending changes; none if it has no such changes. They come from the store, because the
+    /// model may lack a change that was just made.
+    async fn next_needs(&self, vmid: u32) -> Result<Needs> {
+        let (Ok(id), Some(guest)) = (Vmid::try_from(vmid), self.store.client.guest(vmid).await?) else {
+            return Ok(Needs::default());
+        };
+        let kind = if guest.r#type == "lxc" { GuestKind::Container } else { GuestKind::Vm };
+        let text = self.store.text(&paths::guest_config(&guest.node, kind, id)).await?;
+        let mut config = VmConfig::parse(text.as_bytes()).unwrap_or_default();
+        Ok(if config.apply_pending() { Needs::of(kind, &config.to_string()) } else { Needs::default() })
     }
 
     async fn explain(&self, request: api::ExplainGuestRequest) -> Result<api::ExplainGuestResponse> {
@@ -272,7 +298,9 @@ impl PlacementService for Service {
         let (vmid, view) = (request.into_inner().vmid, self.models.fresh().await?);
         let required = view.inputs.inventory.datacenter().requires_failover_capacity();
         let is_exempt = awaits_restart(&view.snapshot.files, vmid);
-        let loss = compute(move || answers::loss_by_start(&view.model(), vmid)).await?.filter(|_| !is_exempt);
+        let next = self.next_needs(vmid).await?;
+        let loss = compute(move || answers::loss_with_pending(view.model(), vmid, &next)).await?;
+        let loss = loss.filter(|_| !is_exempt);
         let (keeps_capacity, reason) = (loss.is_none(), loss.unwrap_or_default());
         Ok(Response::new(api::CheckStartResponse { keeps_capacity, reason, required }))
     }

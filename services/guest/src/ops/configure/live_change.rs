@@ -28,7 +28,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use crate::{
     admit::{Admitted, Caller, Intent, admit_holding},
-    checks::{firewall, network_trial},
+    checks::{capacity, firewall, network_trial},
     error::{Error, RegistryError},
     guests::Guests,
     ops::disk::templates,
@@ -224,7 +224,11 @@ async fn apply_one(guest: &mut Admitted<'_>, vm: &Vm, key: &str) -> Result<(), F
 
 /// Changes the CPUs or the memory. If the VM takes only a part of that, the part becomes current and the rest stays pending.
 async fn resize(guest: &mut Admitted<'_>, vm: &Vm, next: &VmConfig, key: &str) -> Result<(), Failure> {
-    let Err(failure) = compute::set(vm, next, key).await else { return Ok(()) };
+    let result = match capacity::check_added_memory(guest.guests(), vm.vmid, &guest.config, next).await {
+        Ok(()) => compute::set(vm, next, key).await,
+        Err(reason) => Err(compute::Failure::Rejected(reason)),
+    };
+    let Err(failure) = result else { return Ok(()) };
     let amount = compute::amount(vm, key).await.map_err(Failure::Interrupted)?;
     // A VM that was started without the feature still has the current value.
     if amount.is_none() && guest.config.pending_keys().iter().all(|one| one != key) {

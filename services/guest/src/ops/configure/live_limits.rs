@@ -4,7 +4,7 @@ use guest_core::{container::limits::KEYS, live::applied};
 use guestd_container::limits;
 use quorate_proto::guest::v1::SetConfigResponse;
 
-use crate::{admit::Admitted, error::Error};
+use crate::{admit::Admitted, checks::capacity, error::Error};
 
 /// Applies the limits among `keys`, and updates the response. A limit that is not pending is written too: after a crash, the
 /// container may have a pending value that the user now reverts.
@@ -19,7 +19,12 @@ pub(super) async fn apply(
         guest.reload().await?;
         let next = applied(&guest.config, key);
         let is_pending = guest.config.pending_keys().iter().any(|one| one == key);
-        match limits::set(containers, &container, &next, key).await {
+        let result =
+            match capacity::check_added_memory(guest.guests(), guest.vmid(), &guest.config, &next).await {
+                Ok(()) => limits::set(containers, &container, &next, key).await,
+                rejected => rejected,
+            };
+        match result {
             Ok(()) if is_pending => {
                 guest.config = next;
                 guest.save().await?;
