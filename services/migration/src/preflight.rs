@@ -250,8 +250,9 @@ async fn lock_and_check(
         Ok(inspection) => {
             obstacles.extend(inspection.obstacles);
             let (theirs, ours) = (inspection.software_version, env!("CARGO_PKG_VERSION"));
-            is_temporary |= version::is_earlier_release(&theirs, ours);
-            if record.online && version::is_earlier_release(&theirs, ours) {
+            let is_too_old = version::is_earlier_release(&theirs, ours) || lacks_hardware(&theirs, &config);
+            is_temporary |= is_too_old;
+            if record.online && is_too_old {
                 obstacles.push(format!(
                     "node '{}' has Quorate {theirs}, but the guest runs under {ours}; upgrade it first",
                     request.target
@@ -287,6 +288,12 @@ async fn lock_and_check(
         is_two_node,
         zeroing_time,
     })
+}
+
+/// Whether a node of this version would build other hardware than the running VM has. Up to 0.2.1, it ignores the pluggable CPUs
+/// and DIMMs.
+fn lacks_hardware(version: &str, config: &VmConfig) -> bool {
+    matches!(version, "0.2.0" | "0.2.1") && config.get("running-hotplug").is_some()
 }
 
 /// Whether any data of a local volume is sent. The target may have a current replica of it.
@@ -529,6 +536,14 @@ mod tests {
         assert!(uses_host_cpu(&custom) && enforced_cpu(&custom).is_none());
         assert_eq!(enforced_cpu(&config("runningcpu: EPYC,enforce=on\n")), Some("EPYC,enforce=on"));
         assert!(disables_kvm(&config("kvm: Off\n")) && !disables_kvm(&config("")));
+    }
+
+    #[test]
+    fn a_vm_that_runs_with_pluggable_hardware_needs_a_target_that_knows_it() {
+        let pluggable = config("hotplug: cpu\nrunning-hotplug: cpus=2\n");
+        assert!(lacks_hardware("0.2.1", &pluggable));
+        assert!(!lacks_hardware(env!("CARGO_PKG_VERSION"), &pluggable));
+        assert!(!lacks_hardware("0.2.1", &config("hotplug: cpu\n")));
     }
 
     #[test]

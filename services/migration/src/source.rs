@@ -201,6 +201,7 @@ impl Driver {
     /// `route` names the source and the target for the cluster log.
     async fn run(mut self, route: String) {
         let vmid = self.state_machine.plan().vmid;
+        let mut is_overdue = false;
         loop {
             while let Some(output) = self.state_machine.poll_output() {
                 if let Output::Ended(outcome) = output {
@@ -224,6 +225,10 @@ impl Driver {
                 }
                 let phase = self.phase_of(&output);
                 phase.in_scope(|| self.execute(output));
+            }
+            if !is_overdue && let Some(failure) = self.state_machine.overdue_failure() {
+                is_overdue = true;
+                self.publisher.publish(Event::Ended(self.end(Outcome::Failed(failure))));
             }
             let due = self
                 .state_machine

@@ -332,6 +332,24 @@ fn a_target_that_is_never_ready_is_not_waited_for_for_ever() {
 }
 
 #[test]
+fn a_rollback_reports_its_failure_although_the_source_qemu_hangs() {
+    let now = Instant::now();
+    let mut migration = under_way(now, 0);
+    migration.handle_input(now, Input::Cancel);
+    let late = now + Duration::from_secs(120);
+    let mut unconfirmed = under_way(now, 0);
+    unconfirmed.handle_input(now, Input::Cancel);
+    unconfirmed.handle_timeout(late);
+    assert!(unconfirmed.overdue_failure().is_none(), "the abort is not applied yet");
+
+    migration.handle_input(now, Input::Abort(migration_core::WriteResult::Done));
+    assert!(migration.overdue_failure().is_none());
+    migration.handle_timeout(late);
+    assert!(migration.overdue_failure().unwrap().message.contains("within 120 s"));
+    assert_eq!(migration.state(), State::Aborting);
+}
+
+#[test]
 fn each_connection_is_broken_by_a_command_of_its_own_as_qemu_breaks_none_if_one_is_missing() {
     let now = Instant::now();
     let mut migration = under_way(now, 0);

@@ -3,12 +3,17 @@
 //! It reconciles: each round queries the actual state and performs the missing steps. So it can start in any phase, or after
 //! a restart with nothing but the record.
 
+use std::time::Duration;
+
 use quorate_formats::migration::State;
 use quorate_types::Reason;
 use serde_json::Value;
 
 use super::{Failure, Input, Migration, Outcome, Output, Owner, Phase, Side, Timer, WriteResult, nbd_node};
 use crate::qmp::{self, Command};
+
+/// How long the clients of a migration wait for the source's QEMU in a rollback.
+const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Progress of the rollback.
 #[derive(Debug)]
@@ -70,6 +75,21 @@ impl Migration {
         self.output(Output::CloseTunnel);
         self.request_abort();
         self.advance_rollback();
+    }
+
+    /// The result for the clients once the source's QEMU has held up the rollback for too long. The abort was applied, so the result
+    /// cannot change. The rollback continues, because a QEMU that recovers may have left the guest paused.
+    #[must_use]
+    pub fn overdue_failure(&self) -> Option<Failure> {
+        let Phase::RollingBack(rollback) = &self.phase else { return None };
+        (rollback.aborted && self.now.saturating_duration_since(rollback.since) >= PATIENCE).then(|| {
+            let (cause, vmid, seconds) = (&rollback.failure.message, self.plan.vmid, PATIENCE.as_secs());
+            let message = format!(
+                "{cause}; the QEMU of VM {vmid} has not completed the rollback within {seconds} s, which continues in the \
+                 background; check the VM's storage, or stop the VM"
+            );
+            Failure::new(rollback.failure.reason, message)
+        })
     }
 
     pub(super) fn handle_rollback_input(&mut self, input: Input) {
