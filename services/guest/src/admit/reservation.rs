@@ -1,7 +1,5 @@
 //! The VMID of a guest that is being created, restored or cloned.
 
-use std::time::Duration;
-
 use guestd_registry::{
     CREATE_LOCK, Change, Clearance, LoadedConfig, Permissions, creation,
     engine::{self, Operation},
@@ -38,8 +36,6 @@ pub(crate) struct Reservation<'a> {
     rules: Option<Vec<u8>>,
     /// It continues the last guest with this VMID, and keeps that guest's creation time.
     is_continued: bool,
-    /// The creation time to record instead of the present one.
-    created: Option<Duration>,
 }
 
 impl<'a> Reservation<'a> {
@@ -85,7 +81,6 @@ impl<'a> Reservation<'a> {
                 pool,
                 rules: None,
                 is_continued: false,
-                created: None,
             }),
             Err(RegistryError::DigestMismatch(_)) => Err(exists(guests.node.clone())),
             Err(RegistryError::ConfigStore(status)) if status.code() == Code::AlreadyExists => {
@@ -106,12 +101,6 @@ impl<'a> Reservation<'a> {
     /// [itself](crate::ops::backup::retention::is_same_guest).
     pub(crate) fn continued(self, is_continued: bool) -> Self {
         Self { is_continued, ..self }
-    }
-
-    /// Gives a new guest the [identity](crate::ops::backup::repository::lost_identity) of the one whose backup it is restored
-    /// from. A guest that replaces another does not get it.
-    pub(crate) fn with_identity(self, created: Option<Duration>) -> Self {
-        Self { created: created.filter(|_| self.old.is_none()), ..self }
     }
 
     /// Has the backup jobs that excluded a destroyed guest include the new one. Calling it again changes nothing.
@@ -142,8 +131,7 @@ impl<'a> Reservation<'a> {
             forget_guest(guests, self.vmid, &mut others).await?;
         }
         if !self.is_continued {
-            creation::record(guests, self.vmid, self.created.unwrap_or_else(since_epoch), &mut others)
-                .await?;
+            creation::record(guests, self.vmid, since_epoch(), &mut others).await?;
         }
         // The rest of this request, such as a start, is meant for the new guest.
         quorate_task::SeenGuests::current().forget(self.vmid);

@@ -219,7 +219,7 @@ async fn long_a_tenant_uses_only_the_backups_of_their_present_guest() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for a schedule"]
-async fn long_a_job_prunes_the_unprotected_backups_of_a_restored_guest_without_a_creation_record() {
+async fn long_a_job_prunes_the_unprotected_backups_of_a_restored_guest() {
     if !has_tools() {
         return;
     }
@@ -227,7 +227,6 @@ async fn long_a_job_prunes_the_unprotected_backups_of_a_restored_guest_without_a
     let node = lab.node(1);
     let vault = Vault::in_directory(node).await;
     qm_line(node, "create 100 --name web --scsi0 local:0.001").await;
-    cli::put(node, "priv/quorate/jobs/created/100.json", r#"{"format_version":1,"time":0}"#).await;
     ok(node, "vzdump 100 --storage vault --protected 1").await;
     let protected = newest(node).await;
     ok(node, "vzdump 100 --storage vault").await;

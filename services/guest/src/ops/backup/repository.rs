@@ -1,16 +1,12 @@
 //! A guest's repository on a `restic` storage. Its name holds the guest's identity, so a later guest with the same VMID neither sees
 //! nor prunes the backups in it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use guest_core::archive::Name;
 use guestd_registry::creation;
 use guestd_volumes::content::vault::{NAME, NOTES, PROTECTED, Stored, repository_name};
-use quorate_daemon::clock::now;
-use quorate_formats::guest::{
-    VmConfig,
-    creation::{Creation, path},
-};
+use quorate_formats::guest::{VmConfig, creation::Creation};
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{error::Error, guests::Guests};
@@ -30,11 +26,11 @@ pub(super) async fn for_backup(
     guests: &Guests,
     kind: GuestKind,
     vmid: Vmid,
-    time: u64,
+    now: u64,
 ) -> Result<String, Error> {
     let identity = match identity(&creation::read(guests, vmid).await?) {
         Some(identity) => identity,
-        None => creation::first_backup(guests, vmid, time).await? * 1000,
+        None => creation::first_backup(guests, vmid, now).await? * 1000,
     };
     Ok(repository_name(kind, vmid, identity))
 }
@@ -48,15 +44,6 @@ pub(super) fn is_of(record: &Creation, stored: &Stored) -> bool {
 /// Whether a restore of this backup continues the latest guest that has had `vmid`.
 pub(crate) async fn is_own(guests: &Guests, stored: &Stored, vmid: Vmid) -> bool {
     stored.name.vmid == vmid && creation::read(guests, vmid).await.is_ok_and(|record| is_of(&record, stored))
-}
-
-/// The creation time with which a guest that is restored from this backup continues its repository; `None` unless the backup is of
-/// a destroyed guest without a recorded creation. The record of such a guest has lost its identity, which is a whole second.
-pub(crate) async fn lost_identity(guests: &Guests, stored: &Stored, vmid: Vmid) -> Option<Duration> {
-    let file = guests.store.get(&path(vmid)).await.ok()??;
-    let is_lost = stored.name.vmid == vmid && identity(&Creation::parse(vmid, &file.content).ok()?).is_none();
-    let time = Duration::from_millis(stored.repository().rsplit_once('-')?.1.parse().ok()?);
-    (is_lost && time.subsec_millis() == 0 && time.as_secs() <= now()).then_some(time)
 }
 
 /// The labels of a new backup.

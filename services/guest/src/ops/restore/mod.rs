@@ -16,7 +16,6 @@ use std::{
     path::{Path, PathBuf},
     pin::pin,
     sync::Arc,
-    time::Duration,
 };
 
 use guest_core::archive::Trust;
@@ -138,12 +137,11 @@ pub(crate) async fn restore(
             "the archive is not compressed and has no checksum, so damage to its data cannot be detected",
         );
     }
-    let (is_own_archive, created) = match &input {
-        Input::Archive(_) => (retention::is_own(guests, &path, kind, vmid).await, None),
+    let is_own_archive = match &input {
+        Input::Archive(_) => retention::is_own(guests, &path, kind, vmid).await,
         Input::Repository(opened) => {
             opened.check_kind(kind)?;
-            let is_own = backup::repository::is_own(guests, &opened.stored, vmid).await;
-            (is_own, backup::repository::lost_identity(guests, &opened.stored, vmid).await)
+            backup::repository::is_own(guests, &opened.stored, vmid).await
         }
     };
     let restorer =
@@ -154,7 +152,7 @@ pub(crate) async fn restore(
             Archive::Container(Box::new(container::open(&restorer, input, &trust).await?))
         }
     };
-    task.run(restorer.replace(kind, archive, created)).await?;
+    task.run(restorer.replace(kind, archive)).await?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     guests.cluster_log(Priority::Info, format!("guest {vmid} was restored from {name}")).await;
     if request.start { start::start(guests, vmid, StartOptions::default()).await } else { Ok(()) }
@@ -202,12 +200,7 @@ impl Restorer<'_> {
     }
 
     /// Reserves the VMID, unpacks the archive and commits.
-    async fn replace(
-        &self,
-        kind: GuestKind,
-        archive: Archive,
-        created: Option<Duration>,
-    ) -> Result<(), Error> {
+    async fn replace(&self, kind: GuestKind, archive: Archive) -> Result<(), Error> {
         let Self { guests, task, request, vmid, .. } = *self;
         if request.force {
             templates::wait_for_renames(guests, vmid).await?;
@@ -222,7 +215,7 @@ impl Restorer<'_> {
         former.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(&volume.without_base())));
         let kept = references::keep_as_unused(&mut config, &former);
         let is_continued = self.is_own_archive || is_same_guest;
-        let reservation = reservation.with_rules(rules).continued(is_continued).with_identity(created);
+        let reservation = reservation.with_rules(rules).continued(is_continued);
         // The warnings name only the exclusions that stay.
         reservation.end_stale_exclusions().await?;
         // Before the commit, so that no crash leaves the guest with unmarked archives of another.
