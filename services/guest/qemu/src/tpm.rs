@@ -160,13 +160,24 @@ async fn manufacture(state: &State, directory: &Path) -> Result<(), String> {
 
 /// Stops the VM's swtpm, if it still runs. It exits by itself once QEMU has connected and disconnected.
 pub(crate) async fn stop(directory: &Path) {
+    // It finishes a write of its state first.
+    end(directory, &[Signal::TERM, Signal::KILL]).await;
+}
+
+/// Kills the swtpm of a VM that continues on another node. Call this before QEMU exits, because swtpm then saves its state, and would
+/// overwrite the guest's later changes on a shared volume or a replica.
+pub async fn discard(directory: &Path) {
+    end(directory, &[Signal::KILL]).await;
+}
+
+/// Sends one signal after the other, until swtpm has exited.
+async fn end(directory: &Path, signals: &[Signal]) {
     let Some(process) =
         Process::from_pid_file(&RuntimeFiles(directory).tpm_pid(), &RuntimeFiles(directory).tpm_mark())
     else {
         return;
     };
-    // It finishes a write of its state first.
-    for signal in [Signal::TERM, Signal::KILL] {
+    for &signal in signals {
         if process.signal(signal).is_ok()
             && tokio::time::timeout(STOP_TIMEOUT, process.exited()).await.is_ok()
         {

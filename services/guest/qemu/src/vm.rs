@@ -384,6 +384,9 @@ impl Vm {
         } else {
             Box::pin(crate::changes::read_last(self)).await;
         }
+        if self.run_state().incoming.is_some() {
+            Box::pin(crate::tpm::discard(&self.directory)).await;
+        }
         let quits = async {
             let _ = self.qmp.execute("quit", Value::Null, false, QUICK_TIMEOUT).await;
             self.process.exited().await;
