@@ -6,7 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use placement_core::Replicas;
-use quorate_formats::replication::sync::{self, Cause};
+use quorate_formats::{
+    guest::lease,
+    replication::{
+        Job,
+        sync::{self, Cause},
+    },
+};
 
 use crate::{
     Files, Sid,
@@ -348,7 +354,13 @@ impl Situation<'_> {
 
     fn replica_obstacle(&self, sid: Sid, replicas: &Replicas) -> Option<Verdict> {
         if let Some(objection) = replicas.objection() {
-            let (origin, remedy) = self.replica_remedy(sid);
+            let (objection, (origin, remedy)) = if self.awaits_reboot(sid) {
+                let reason =
+                    "release 0.2.1 has started its TPM, which is replicated only after a reboot of the VM";
+                (reason, (Origin::Guest, format!("run 'qm reboot {}'", sid.vmid())))
+            } else {
+                (objection, self.replica_remedy(sid))
+            };
             return Some(Verdict {
                 since: replicas.unprotected_since,
                 ..Verdict::unprotected(origin, objection, remedy)
@@ -367,6 +379,22 @@ impl Situation<'_> {
             let reason = format!("the replica's node '{node}' is not ready for guests");
             Verdict::unprotected(Origin::Guest, reason, format!("check {node} and its had"))
         })
+    }
+
+    /// Whether guestd has detached the replica because the VM's TPM has no relay. It then commits [`Cause::Outdated`] without a
+    /// new generation, and begins no resync until the VM has been restarted.
+    fn awaits_reboot(&self, sid: Sid) -> bool {
+        let vmid = sid.vmid();
+        let Some(record) = self.inventory.sync_record(vmid) else { return false };
+        let is_same_run = |since: u64| {
+            let lease = self.files.get(&lease::path(sid.guest()));
+            lease.is_some_and(|file| lease::started(file.text.as_bytes()).is_none_or(|time| time <= since))
+        };
+        record.unprotected.is_some_and(|it| it.cause == Cause::Outdated && is_same_run(it.since))
+            && record.min_stamp == Some(record.generation)
+            && !record.is_partial
+            && self.inventory.has_replicated_tpm(vmid)
+            && self.inventory.replication_jobs(vmid).iter().any(Job::is_active)
     }
 
     /// The remedy for a guest without a usable replica.

@@ -19,7 +19,7 @@ use quorate_daemon::{
 };
 use quorate_types::Vmid;
 use replication_core::{
-    LocalCopy, Record, State,
+    Cause, LocalCopy, Record, State,
     primary::{Action, Graph, Intent, Launch, Outcome, Primary, Run, View},
 };
 use tokio::time::timeout;
@@ -263,10 +263,11 @@ async fn choose(
     let is_detached = observed.is_some_and(|observed| observed.vm.graph == Graph::Detached);
     let has_other_volumes =
         record.zip(open_volumes.as_ref()).is_some_and(|(record, open)| !open.keys().eq(&record.volumes));
-    let needs_restart = match step.vm {
-        Some(vm) => has_other_volumes || super::gates::lacks_relay(registry, vm).await,
+    let lacks_relay = match step.vm {
+        Some(vm) => super::gates::lacks_relay(registry, vm).await,
         None => false,
     };
+    let needs_restart = has_other_volumes || lacks_relay;
     step.driver.status.lock().needs_restart = needs_restart;
     let is_suspended = step.driver.settings.lock().is_suspended()
         || needs_restart
@@ -292,6 +293,15 @@ async fn choose(
     let action = match machine.primary.next(&view) {
         None if is_stray && view.vm.is_some_and(|vm| vm.run == Run::Held && vm.fault.is_none()) => {
             Some(Action::Resume)
+        }
+        // Nobody has asked for this detach. HA's verdict names the reboot for this cause, which release 0.2.1 can read too.
+        Some(Action::Commit(mut next))
+            if lacks_relay && record.is_some_and(|it| it.unprotected.is_none()) =>
+        {
+            if let Some(unprotected) = next.unprotected.as_mut().filter(|it| it.cause == Cause::Planned) {
+                unprotected.cause = Cause::Outdated;
+            }
+            Some(Action::Commit(next))
         }
         action => action,
     };

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use placement_core::{Disk, Needs, Replicas};
 use quorate_formats::{
     datacenter::DatacenterConfig,
-    guest::{Lease, VmConfig, references},
+    guest::{Lease, VmConfig, references, state_disk::TPM},
     migration::{Record, State},
     paths::{DATACENTER_CFG, GuestPath, STORAGE_CFG},
     replication::{Job, JobId, Selection, promotion::Cluster, sync},
@@ -252,6 +252,11 @@ impl Inventory {
     /// Whether one of those volumes belongs to a linked clone.
     pub(crate) fn has_linked_disk(&self, vmid: u32) -> bool {
         self.configs.get(&vmid).is_some_and(|config| self.local_disks(config).any(|disk| disk.is_linked))
+    }
+
+    /// Whether a VM has the state of a TPM on a volume that its job replicates.
+    pub(crate) fn has_replicated_tpm(&self, vmid: u32) -> bool {
+        self.replicated(vmid).is_some_and(|guest| guest.selection.volumes.iter().any(|it| it.key == TPM))
     }
 
     /// The valid replication jobs of a guest.

@@ -184,6 +184,29 @@ fn a_guest_in_the_error_state_gives_its_cause_and_the_way_back() {
 }
 
 #[test]
+fn a_vm_whose_tpm_has_no_relay_is_told_to_reboot_until_it_has_restarted() {
+    let config = "nodes/hp1/qemu-server/100.conf";
+    let with_tpm = format!("{LOCAL_DISK}tpmstate0: local:100/vm-100-disk-1.raw,version=v2.0\n");
+    let mut lab = Lab::new(&with_tpm);
+    lab.inventory = lab
+        .inventory
+        .in_cluster(Some(promotion::Cluster { rule: promotion::QuorumRule::Majority, is_overridden: false }));
+    lab.write("replication.cfg", "local: 100-0\n\ttarget hp2\n\tmode sync\n");
+    let path = replication::path(replication::Mode::Sync, sid().guest());
+    let current = sync::Record::new("hp1", "hp2", 1, 10).syncing().current();
+    lab.write(&path, &current.next_generation(Cause::Outdated, 50).print());
+    lab.shows("unprotected", "", "check hp2");
+
+    lab.write(&path, &current.stale(Cause::Outdated, 50).print());
+    assert_eq!(lab.shows("unprotected", "its TPM", "qm reboot 100").since, Some(50));
+    lab.write(config, LOCAL_DISK);
+    lab.shows("unprotected", "", "check hp2");
+    lab.write(config, &with_tpm);
+    lab.write("priv/lease/100", "node: hp1\nsince: 60\nstarted: 60\n");
+    lab.shows("unprotected", "", "check hp2");
+}
+
+#[test]
 fn a_replicated_guest_has_the_time_of_its_record_and_the_remedy_for_its_job() {
     let mut lab = Lab::new(LOCAL_DISK);
     lab.shows("unprotected", "local storage 'local'", "--replica auto");
