@@ -53,6 +53,19 @@ fn every_link_resolves() {
 }
 
 #[test]
+fn every_help_link_of_the_web_ui_names_a_page_and_a_heading_of_the_manual() {
+    let mut sources = style_tests::sources(".tsx").unwrap();
+    sources.extend(style_tests::sources(".ts").unwrap());
+    sources.retain(|source| source.path.starts_with("services/gateway/web/src/"));
+    let is_topic = |text: &&str| ["guide/", "reference/"].iter().any(|part| text.starts_with(*part));
+    let topics = sources.iter().flat_map(|source| source.text.split('"')).filter(is_topic);
+    let links: Vec<String> = topics.map(|topic| format!("[]({topic})")).collect();
+    assert!(links.len() > 40, "the topics were found: {links:?}");
+    let broken = broken_links(&style_tests::top().join("docs/README.md"), &links.concat());
+    assert!(broken.is_empty(), "the web UI links to missing topics: {broken:?}");
+}
+
+#[test]
 fn the_index_and_the_summary_list_every_page_of_the_guide_and_the_reference() {
     let docs = style_tests::top().join("docs");
     for name in ["README.md", "SUMMARY.md"] {

@@ -189,6 +189,7 @@ for name in pvecm qm pct pveam pvenode pvereport pvesh pvesm pvesr pveum pvevers
 done
 [ -s /usr/share/quorate/proto/quorate/gateway/v1/gateway.proto ] || fail "the protos are missing"
 [ -s /usr/share/doc/quorate/docs/README.md ] || fail "the handbook is missing"
+[ -s /usr/share/doc/quorate/html/index.html ] || fail "the site of the manual is missing"
 
 step "the playground of the package runs a cluster for a user without privileges"
 as_nobody() { setpriv --reuid nobody --regid nogroup --clear-groups env QUORATE_PLAYGROUND=/tmp/play "$@"; }

@@ -52,7 +52,7 @@ use crate::{
     error::{self, Error},
     metrics::scrape,
     node::LocalNode,
-    web::{assets, grpc_web::translate, rest},
+    web::{assets, grpc_web::translate, manual, rest},
 };
 
 /// The header in which root or a member names the user for whom it acts. It is for logs and grants nothing.
@@ -114,7 +114,8 @@ impl Proxy {
             });
         let calls = Router::new().fallback_service(tower::Layer::layer(&layer, handler));
         let rest = rest::router(self, calls.clone());
-        calls.layer(axum::middleware::from_fn(translate)).merge(guarded).merge(assets::router()).merge(rest)
+        let files = assets::router().merge(manual::router());
+        calls.layer(axum::middleware::from_fn(translate)).merge(guarded).merge(files).merge(rest)
     }
 
     /// The metrics routes without authentication, for the `metrics_listen` address.

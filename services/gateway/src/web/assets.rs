@@ -21,12 +21,19 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 /// The names and contents of the files in `web/dist`.
 const DIST: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/dist.rs"));
 
-/// A file of the bundle.
-struct File {
+/// A file of the bundle or of the manual.
+pub(super) struct File {
     kind: &'static str,
-    plain: &'static [u8],
+    plain: Bytes,
     /// Computed by the first request, so that none waits for files that it does not need.
     encoded: OnceCell<Encoded>,
+}
+
+impl File {
+    /// A file with this content type and content.
+    pub(super) fn shared(kind: &'static str, plain: Bytes) -> Arc<Self> {
+        Arc::new(Self { kind, plain, encoded: OnceCell::new() })
+    }
 }
 
 struct Encoded {
@@ -43,13 +50,15 @@ impl Encoded {
     }
 }
 
-fn content_type(name: &str) -> Option<&'static str> {
+/// The content type of a file, by the extension of its name.
+pub(super) fn content_type(name: &str) -> Option<&'static str> {
     Some(match name.rsplit_once('.')?.1 {
         "html" => "text/html; charset=utf-8",
         "js" => "text/javascript; charset=utf-8",
         "css" => "text/css; charset=utf-8",
         "txt" => "text/plain; charset=utf-8",
         "svg" => "image/svg+xml",
+        "png" => "image/png",
         _ => return None,
     })
 }
@@ -59,13 +68,14 @@ pub fn router() -> Router {
     DIST.iter().fold(Router::new(), |router, &(name, plain)| {
         let kind = content_type(name).unwrap_or("application/octet-stream");
         let path = if name == "index.html" { "/".to_owned() } else { format!("/{name}") };
-        router.route(&path, get(serve).with_state(Arc::new(File { kind, plain, encoded: OnceCell::new() })))
+        router.route(&path, get(serve).with_state(File::shared(kind, Bytes::from_static(plain))))
     })
 }
 
-async fn serve(State(file): State<Arc<File>>, headers: HeaderMap) -> axum::response::Response {
-    let plain = file.plain;
-    let encoded = file.encoded.get_or_try_init(|| tokio::task::spawn_blocking(move || Encoded::of(plain)));
+/// Responds with a file, under the Content Security Policy.
+pub(super) async fn serve(State(file): State<Arc<File>>, headers: HeaderMap) -> axum::response::Response {
+    let plain = file.plain.clone();
+    let encoded = file.encoded.get_or_try_init(|| tokio::task::spawn_blocking(move || Encoded::of(&plain)));
     let Ok(Encoded { compressed, tag }) = encoded.await else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
@@ -89,7 +99,7 @@ async fn serve(State(file): State<Arc<File>>, headers: HeaderMap) -> axum::respo
     if has_value(header::ACCEPT_ENCODING, "gzip") {
         return (common, [(header::CONTENT_ENCODING, "gzip")], compressed.clone()).into_response();
     }
-    (common, plain).into_response()
+    (common, file.plain.clone()).into_response()
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Browser support: the web UI's files, gRPC-Web, CSRF protection and the redirect to HTTPS.
+//! Browser support: the web UI's files, the manual, gRPC-Web, CSRF protection and the redirect to HTTPS.
 
 pub mod assets;
 pub mod grpc_web;
+pub mod manual;
 pub mod origin;
 pub mod redirect;
 pub mod rest;

@@ -6,6 +6,7 @@ import { useEffect, useRef, useState } from "preact/hooks";
 import { type Realm, TicketService } from "../../gen/quorate/access/v1/ticket_pb.js";
 import { client } from "../api/client.js";
 import { reasonOf } from "../api/errors.js";
+import { manualHref } from "../shell/help.js";
 import { lastUser, logIn, loginNotice } from "../state/session.js";
 import { FieldError, Form, Mark, Notice, SelectField, TextField, useForm } from "../ui/index.js";
 import { begin, challenge, finish } from "./openid.js";
@@ -123,7 +124,10 @@ export function Login() {
           No password yet? Run <code>pvecm web</code> on a node and open the link that it prints.
         </p>
       </div>
-      <a href="/licences.txt">Licenses</a>
+      <div class="row">
+        <a href={manualHref("guide/web-ui.md#log-in")}>Help</a>
+        <a href="/licences.txt">Licenses</a>
+      </div>
     </main>
   );
 }

@@ -11,6 +11,7 @@ import { Button } from "../ui/button.js";
 import { Icon, type IconName } from "../ui/icon.js";
 import { Notice, Tabs } from "../ui/parts.js";
 import { Empty } from "../ui/states.js";
+import { Help, type Topic } from "./help.js";
 import type { Tab } from "./routes.js";
 
 /** What a page shows above its view. */
@@ -51,7 +52,13 @@ function Boundary({ children }: { children: ComponentChildren }) {
 
 /** A page with one view, which is remounted when `viewKey` changes. */
 export function Page(
-  props: Heading & { tabs?: ComponentChildren; viewKey?: string; fill?: boolean; children: ComponentChildren },
+  props: Heading & {
+    help: Topic;
+    tabs?: ComponentChildren;
+    viewKey?: string;
+    fill?: boolean;
+    children: ComponentChildren;
+  },
 ) {
   useTitle(props.title);
   return (
@@ -61,7 +68,10 @@ export function Page(
           <Icon name={props.icon} />
           <h1>{props.title}</h1>
           <div class="row page-details">{props.details}</div>
-          <div class="row">{props.actions}</div>
+          <div class="row">
+            {props.actions}
+            <Help topic={props.help} />
+          </div>
         </div>
         {props.tabs}
       </div>
@@ -83,8 +93,9 @@ export function TabbedPage<P extends object>({ tabs, props, ...heading }: Headin
     href: printRoute(kind, ...ids, id),
     current: id === current.id,
   }));
+  const help = typeof current.help === "function" ? current.help(props) : current.help;
   return (
-    <Page {...heading} tabs={<Tabs label="Sections" tabs={links} />} viewKey={current.id} fill={current.fill}>
+    <Page {...heading} help={help} tabs={<Tabs label="Sections" tabs={links} />} viewKey={current.id} fill={current.fill}>
       <current.view {...props} />
     </Page>
   );
@@ -93,7 +104,7 @@ export function TabbedPage<P extends object>({ tabs, props, ...heading }: Headin
 /** The page of an object that does not exist, or that the user may not see. */
 export function NotFound({ what }: { what: string }) {
   return (
-    <Page icon="search" title="Not found">
+    <Page icon="search" title="Not found" help="guide/web-ui.md">
       <Empty icon="search" title={`${what} was not found`} action={<Button href="#/">Go to the overview</Button>}>
         It may have been removed, or your permissions do not include it.
       </Empty>

@@ -170,7 +170,12 @@ export function CurrentPage() {
   if (kind === "unknown") return <NotFound what="This page" />;
   if (kind === "account") {
     return (
-      <Page icon="user" title="My account" details={<span class="muted">{lastUser.value}</span>}>
+      <Page
+        icon="user"
+        title="My account"
+        details={<span class="muted">{lastUser.value}</span>}
+        help="guide/users.md#second-factors"
+      >
         <Account />
       </Page>
     );

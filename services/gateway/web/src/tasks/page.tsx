@@ -15,7 +15,7 @@ export function TaskPage({ upid }: { upid: string }) {
     </>
   );
   return (
-    <Page fill icon="list" title={upidTitle(upid)} actions={actions}>
+    <Page fill icon="list" title={upidTitle(upid)} actions={actions} help="guide/monitoring.md#tasks">
       <TaskLog upid={upid} />
       <Copy text={upid} />
     </Page>

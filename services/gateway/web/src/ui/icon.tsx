@@ -46,6 +46,7 @@ const PATHS = {
   check: "M4 12.5l5.5 5.5L20 6.5",
   warning: "M12 3.5L22 20H2zM12 10v4M12 17v.2",
   info: `${DIAL}M12 11v5M12 7.8V8`,
+  help: `${DIAL}M9.5 9.5a2.5 2.5 0 1 1 3.7 2.2q-1.2.7-1.2 1.8M12 16.5v.2`,
   more: `${ring(5, 12, 1)}${ring(12, 12, 1)}${ring(19, 12, 1)}`,
   "chevron-down": "M6 9l6 6 6-6",
   "chevron-right": "M9 6l6 6-6 6",

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-EBCQKTFV.js";import"./chunk-ATLTEBWI.js";import"./chunk-X323KQTB.js";import"./chunk-BWFGMKFO.js";import"./chunk-XH7E6CKJ.js";import"./chunk-Y44T4JXT.js";import"./chunk-AOAWI4E3.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{c as NodeActions,b as nodeMenu,a as startMaintenance};

@@ -1,1 +1,0 @@
-import{a}from"./chunk-UXV2LEAD.js";import"./chunk-BEKAMHBZ.js";import"./chunk-3YJTU3VB.js";import"./chunk-BWFGMKFO.js";import"./chunk-XH7E6CKJ.js";import"./chunk-AOAWI4E3.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as HaBadge};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-LCZSSIYO.js";import"./chunk-HCNMQARZ.js";import"./chunk-X323KQTB.js";import"./chunk-BWFGMKFO.js";import"./chunk-XH7E6CKJ.js";import"./chunk-Y44T4JXT.js";import"./chunk-AOAWI4E3.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as BULK,b as BulkActions};

@@ -1,0 +1,1 @@
+import{j as t,k as r,o}from"./chunk-XAHSAGGQ.js";var n=e=>`/manual/${e.replace(".md",".html")}`;function l({topic:e}){return t("a",{class:o({kind:"ghost"},!0),href:n(e),target:"_blank",rel:"noopener","aria-label":"Help",title:"Help on this page",children:t(r,{name:"help"})})}export{n as a,l as b};

@@ -1,1 +1,0 @@
-import{C as p,j as e,o as n}from"./chunk-XH7E6CKJ.js";import{b as r}from"./chunk-AOAWI4E3.js";var m=t=>({node:o})=>o.state===r.OFFLINE?e(p,{title:`${o.name} is offline`,icon:"node"}):e(t,{node:o.name},o.name),a=({query:t})=>e(n,{icon:"refresh",onClick:t.reload,children:"Reload"});export{m as a,a as b};
