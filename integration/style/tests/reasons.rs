@@ -35,13 +35,34 @@ For an error without a reason, commands print the name of its gRPC code.
 
 fn reference_page() -> String {
     let mut page = HEAD.to_owned();
-    for (title, reasons) in Reason::AREAS {
-        let _ = write!(page, "\n## {title}\n\n| reason | meaning |\n|---|---|\n");
-        for reason in *reasons {
+    let mut table = |introduction: &str, reasons: &[Reason]| {
+        let _ = write!(page, "\n{introduction}\n\n| reason | meaning |\n|---|---|\n");
+        for reason in reasons {
             let _ = writeln!(page, "| `{reason}` | {} |", reason.meaning());
+        }
+    };
+    for &(title, reasons) in Reason::AREAS {
+        table(&format!("## {title}"), reasons);
+        if title.starts_with("Findings") {
+            let others: Vec<Reason> = findings().into_iter().filter(|id| !reasons.contains(id)).collect();
+            table("These reasons of other areas are also IDs of findings:", &others);
         }
     }
     page
+}
+
+/// The IDs of all findings: the reasons of their own area, and the others that their sources use.
+fn findings() -> BTreeSet<Reason> {
+    let area = Reason::AREAS.iter().find(|(title, _)| title.starts_with("Findings")).expect("their area");
+    let mut found: BTreeSet<Reason> = area.1.iter().copied().collect();
+    for file in product().iter().filter(|file| FINDING_SOURCES.iter().any(|part| file.path.contains(part))) {
+        let paths = code_lines(&file.text).flat_map(|(_, line)| line.split("Reason::").skip(1));
+        let names: BTreeSet<&str> =
+            paths.filter_map(|path| path.split(|c: char| !c.is_alphanumeric()).next()).collect();
+        found.extend(Reason::ALL.iter().filter(|reason| names.contains(format!("{reason:?}").as_str())));
+    }
+    found.retain(|id| !NOT_FINDINGS.contains(id));
+    found
 }
 
 /// The product's Rust sources, without tests and without the list.
@@ -117,15 +138,8 @@ fn every_listed_reason_is_used() {
 
 #[test]
 fn every_finding_has_a_test_in_which_it_appears_and_clears() {
-    let area = Reason::AREAS.iter().find(|(title, _)| title.starts_with("Findings")).expect("their area");
-    let mut untested: BTreeSet<Reason> = area.1.iter().copied().collect();
-    for file in product().iter().filter(|file| FINDING_SOURCES.iter().any(|part| file.path.contains(part))) {
-        let paths = code_lines(&file.text).flat_map(|(_, line)| line.split("Reason::").skip(1));
-        let names: BTreeSet<&str> =
-            paths.filter_map(|path| path.split(|c: char| !c.is_alphanumeric()).next()).collect();
-        untested.extend(Reason::ALL.iter().filter(|reason| names.contains(format!("{reason:?}").as_str())));
-    }
-    let mut tested = NOT_FINDINGS.to_vec();
+    let mut untested = findings();
+    let mut tested: Vec<Reason> = Vec::new();
     for file in sources(".rs").expect("the sources can be read") {
         if file.path.starts_with("integration/nodes/") {
             let rows = file.text.lines().filter(|line| line.contains(" id: ") || line.contains(" clears("));
@@ -134,6 +148,17 @@ fn every_finding_has_a_test_in_which_it_appears_and_clears() {
     }
     untested.retain(|id| !tested.contains(id));
     assert!(untested.is_empty(), "add a row (cluster_tests::findings::Row) for: {untested:?}");
+}
+
+#[test]
+fn the_page_of_the_doctor_names_only_findings() {
+    let page = fs::read_to_string(top().join("docs/reference/doctor.md")).expect("the page can be read");
+    let is_code =
+        |word: &&str| word.contains('_') && word.chars().all(|c| c == '_' || c.is_ascii_uppercase());
+    let mut unknown: Vec<&str> = page.split('`').filter(is_code).collect();
+    let findings = findings();
+    unknown.retain(|code| !findings.iter().any(|id| id.as_str() == *code));
+    assert!(unknown.is_empty(), "docs/reference/doctor.md names findings that do not exist: {unknown:?}");
 }
 
 #[test]

@@ -42,6 +42,23 @@ fn documented() -> BTreeSet<String> {
         .collect()
 }
 
+/// The names of the metrics that have samples only for a guest, as the sources register them.
+fn of_guests() -> Vec<String> {
+    let source = |path: &str| {
+        let guest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../services/guest");
+        fs::read_to_string(guest.join(path)).expect("the source is there")
+    };
+    let (usage, jobs) = (source("usage/src/metrics.rs"), source("replication/src/jobs/metrics.rs"));
+    let table = usage.lines().skip_while(|line| !line.starts_with("const GUEST"));
+    let rows = table.take_while(|line| *line != "];");
+    let rows = rows.filter_map(|line| line.trim().strip_prefix("(\"")?.split_once('"'));
+    let usage = rows.map(|(name, rest)| {
+        format!("usage_guest_{name}{}", if rest.starts_with(", Counter") { "_total" } else { "" })
+    });
+    let jobs = jobs.split(".register(\"").skip(1).filter_map(|rest| rest.split('"').next());
+    usage.chain(jobs.map(|name| format!("guest_replication_{name}"))).collect()
+}
+
 /// `a_{b,c}_d` is `a_b_d` and `a_c_d`.
 fn expanded(name: &str) -> Vec<String> {
     let Some((head, rest)) = name.split_once('{') else { return vec![name.to_owned()] };
@@ -75,11 +92,11 @@ async fn the_page_has_the_documented_names_and_no_others(lab: &Lab) {
         is_computed.then_some(page).ok_or("the metric is missing")
     })
     .await;
-    let seen: BTreeSet<String> = page.names().map(|sample| family(sample).to_owned()).collect();
+    let mut seen: BTreeSet<String> = page.names().map(|sample| family(sample).to_owned()).collect();
+    // No guest exists here.
+    seen.extend(of_guests());
     let mut documented = documented();
-    // No guest exists here; the usage test of guest-tests and the monitoring test read those metrics.
-    let needs_guest = |name: &str| name.starts_with("usage_guest_") || name.starts_with("guest_replication_");
-    documented.retain(|name| !ONLY_WHEN_IT_HAPPENS.contains(&name.as_str()) && !needs_guest(name));
+    documented.retain(|name| !ONLY_WHEN_IT_HAPPENS.contains(&name.as_str()));
     assert!(documented.len() > 20, "the table was read: {documented:?}");
     documented.insert("quorate_daemon_up".to_owned());
 
