@@ -35,6 +35,7 @@ def sections() -> dict[str, list[tuple[list[str], str]]]:
 
 # For emulated hosts, which keep ifupdown and could miss a trial's deadline. They get all three networks at once.
 NETWORK_BY_HAND = {
+    "quorate_*.deb ifupdown2": "quorate_*.deb",
     sections()["Configure the network"][0][1]: """N=$(hostname -s | tr -dc 0-9)
 systemctl stop networking
 cat >/etc/network/interfaces <<EOF
@@ -82,6 +83,8 @@ class Reader:
         for names, script in self.remaining.pop(heading):
             for old, new in self.substitutions.items():
                 script = script.replace(old, new)
+            # The hosts have no terminal on which to ask for it.
+            script = script.replace("--password\n", "--password secret\n")
             if "TOKEN" in script:
                 script = script.replace("TOKEN", output.split()[-1])
             with ThreadPoolExecutor() as pool:
@@ -115,15 +118,19 @@ class Tutorial(Lab):
             self.check_the_gateway(node)
 
     def check_the_gateway(self, node: Host) -> None:
-        """Port 8006 is open on all addresses, and the firewall admits only the management and cluster networks."""
+        """Port 8006 is open on all addresses, and the firewall admits only the management and cluster networks.
+
+        The gateway reads the packaged manual from within its sandbox.
+        """
         context = ssl.create_default_context(cadata=node.sh("cat /etc/pve/pve-root-ca.pem"))
         context.check_hostname = False
         public, cluster, migration = node.addresses
         for address in (public, cluster):
             connection = http.client.HTTPSConnection(address, 8006, timeout=node.patience, context=context)
             self.addCleanup(connection.close)
-            connection.request("GET", "/")
-            self.assertIn(b"<title>Quorate", connection.getresponse().read())
+            for path, text in (("/", b"<title>Quorate"), ("/manual/guide/tutorial.html", b'id="back-it-up"')):
+                connection.request("GET", path)
+                self.assertIn(text, connection.getresponse().read())
         for address in ("127.0.0.1", migration):
             node.sh(f"bash -c ': </dev/tcp/{address}/8006'")
         with self.assertRaises(TimeoutError):
@@ -167,9 +174,13 @@ class Tutorial(Lab):
             other.wait_for(PROTECTED)
 
     def back_up_the_vm(self) -> None:
+        """The second backup is an increment, and is the one that the page restores."""
         owner = self.nodes[0]
         before = counter.count(owner, 100)
-        self.reader.follow("Back it up")
+        output = self.reader.follow("Back it up")
+        self.assertEqual(len(re.findall(r"virtio0: read .* MiB, as an increment", output)), 1, output)
+        last = re.findall(r"finished backup of VM 100: (\S+)", output)[-1]
+        self.assertEqual(owner.sh("pvesm list vault").splitlines()[-1].split()[0], last)
         self.assertGreaterEqual(counter.recorded(owner, "/var/lib/vz/images/101/vm-101-disk-0.raw"), before)
 
     def fail_over(self) -> Host:
