@@ -308,5 +308,5 @@ async fn read_disk(node: &Node) -> anyhow::Result<f64> {
     let disk = files.find(|file| file.path().extension().is_some_and(|it| it == "raw")).context("no disk")?;
     let (bytes, path) = (disk.metadata()?.len(), disk.path());
     let target = format!("--target-image-opts driver=null-co,size={bytes}");
-    execute(node, &format!("qemu-img convert -n -W -m 8 -T none -f raw {} {target}", path.display())).await
+    execute(node, &format!("qemu-img convert -U -n -W -m 8 -T none -f raw {} {target}", path.display())).await
 }
