@@ -86,7 +86,7 @@ async fn invalid_jobs_are_rejected(node: &Node) {
         rejects(node, &format!("{command} 100-0"), "REPLICATION_JOB_UNKNOWN").await;
     }
     let error = rejects(node, "create-local-job 101-0 hp2 --mode sync", "REPLICATION_UNSUPPORTED").await;
-    assert!(error.contains("ide0: an IDE disk") && error.contains("scsi0: qcow2"), "{error}");
+    assert!(error.contains("ide0: an IDE disk") && error.contains("scsi0: cache=unsafe"), "{error}");
     for (line, expected) in [
         ("create /cluster/replication --id 100 --type local --target hp2", "expected VMID-NUMBER"),
         ("create /cluster/replication --id 100-0 --type local --target hp2 --rate fast", "rate"),
@@ -153,7 +153,7 @@ async fn jobs_are_managed_by_commands_and_routes_and_their_faults_are_findings()
     let lab = Lab::cluster(3).await;
     let script = format!(
         "for vmid in 100 110 112; do qm create $vmid {VM} --virtio0 local:0.004,format=raw; done
-         qm create 101 {VM} --ide0 local:0.001,format=raw --scsi0 local:0.001,format=qcow2
+         qm create 101 {VM} --ide0 local:0.001,format=raw --scsi0 local:0.001,cache=unsafe
          qm set 112 --hotplug 0 --virtio1 local:0.004; qm start 112"
     );
     sh(lab.node(1), &script).await;
