@@ -28,7 +28,8 @@ class Details(Case):
         on("hp2", "qm create 521 --tpmstate0 shared:1")
         self.addCleanup(on, "hp2", "qm destroy 521")
         self.as_root("/guest/521/hardware")
-        self.page.menu("Add drive", "TPM…")
+        self.page.click("Add drive")
+        self.page.point("[role=menuitem][aria-disabled=true]")
         self.page.sees("The VM already has one.")
 
     def test_no_option_is_labelled_with_its_bare_key(self):
@@ -93,5 +94,4 @@ class Details(Case):
         self.addCleanup(on, "hp1", "qm destroy 521")
         self.as_root("/guest/521/summary")
         page.menu("More", "High availability")
-        page.choose("Replicate local disks to", "hp2")
         page.sees("cache=unsafe ignores flushes", "another cache mode", within=DIALOG)

@@ -21,6 +21,7 @@ class Recovery(Case):
         on("hp3", "qm create 311 --memory 32 --kvm 0 --vga none --scsi0 local:0.001")
         self.as_root("/guest/311/summary")
         page.menu("More", "High availability")
+        page.click("Replicate its local disks", "checkbox")
         page.sees("HA could not recover guest 311", "scsi0", within=DIALOG)
         page.click("Cancel")
         page.go("/guest/310/summary")
