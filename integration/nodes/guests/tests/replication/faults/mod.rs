@@ -130,7 +130,9 @@ impl<'a> Run<'a> {
             for node in &self.nodes {
                 let service = service(node, self.vmid).await;
                 let is_ready = service["state"] == "started" && service["node"] == *record.primary;
-                let has_replica = service["replicas"][0] == *record.replica
+                // HA's status follows the record a moment later.
+                let has_replica = record.state == State::Current
+                    && service["replicas"][0] == *record.replica
                     && service["protection"]["state"] == "protected";
                 if !is_ready || (is_protected && !has_replica) {
                     return Err(format!("{}: {service}; {record:?}", node.name()));
@@ -190,7 +192,14 @@ impl<'a> Run<'a> {
             (self.node(&before.primary), self.node(&before.replica), self.third(&before));
         let target = if to_third_node { third } else { replica };
         if round.migration.is_some() {
-            ha(third, &["crm-command", "migrate", self.vmid, target.name()]).await;
+            // The other VM's last fault can still make this replica stale for a moment.
+            wait::within("HA accepts the migration", PATIENCE, async || {
+                let said =
+                    run(third, "ha-manager", &["crm-command", "migrate", self.vmid, target.name()]).await;
+                assert!(said.ok || said.err.contains("the replica on"), "{said:?}");
+                if said.ok { Ok(()) } else { Err(said.err) }
+            })
+            .await;
         }
         sleep(round.delay).await;
         let way = Way {
