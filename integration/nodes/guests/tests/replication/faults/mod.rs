@@ -256,10 +256,18 @@ impl<'a> Run<'a> {
         let has_volumes = fs::rename(&mounted, &unmounted).is_ok();
         strike::start(node).await.expect("it boots");
         sleep(round.duration.unwrap_or(Duration::from_secs(8))).await;
-        if has_volumes {
-            let _ = fs::rename(&mounted, hidden);
-            fs::rename(&unmounted, &mounted).expect("our directory");
+        if !has_volumes {
+            return;
         }
+        let hides_new_volumes = fs::rename(&mounted, hidden).is_ok();
+        let export = fixture::export_pid(node, self.vmid).filter(|_| hides_new_volumes);
+        fs::rename(&unmounted, &mounted).expect("our directory");
+        // Until the node's next check of its copy, the export writes to the hidden volumes, and no start would trust the others.
+        wait::within("the export of the hidden volumes has ended", PATIENCE, async || {
+            let is_same = export.is_some() && fixture::export_pid(node, self.vmid) == export;
+            if is_same { Err("it runs") } else { Ok(()) }
+        })
+        .await;
     }
 
     /// Checks that both copies have the same content and all snapshots.
