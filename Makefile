@@ -84,7 +84,7 @@ test-system: deps-system ## Run the other tests that a change must pass; as root
 # The kernel VM runs alone: its emulated daemons miss their deadlines without two cores.
 system-parts: prepare-system
 	status=0; \
-	    $(MAKE) -j1 $(BUILT) nodes-alone bench-short || status=1; \
+	    $(MAKE) -j1 $(BUILT) nodes-alone || status=1; \
 	    $(MAKE) -j2 --output-sync=target $(BUILT) system-timed system-idle || status=1; \
 	    $(MAKE) -j1 $(BUILT) kernel && exit $$status
 
@@ -102,7 +102,7 @@ system-idle:
 	$(IDLE) $(MAKE) -j1 $(BUILT) tools $(BESIDE) doc-tests test-docker
 
 test-extended: deps-system build ## Run the slow tests with whole nodes that CI leaves out; on a disposable machine only
-	@$(REPORT) $(MAKE) -j1 $(BUILT) nodes-extended
+	@$(REPORT) $(MAKE) -j1 $(BUILT) nodes-extended bench-short
 
 include integration/long.mk
 
