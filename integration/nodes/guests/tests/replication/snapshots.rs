@@ -166,6 +166,16 @@ async fn a_stale_replica_replaces_a_snapshot_whose_name_was_used_again(lab: &Lab
     let memory = |node| fs::read(path(node, "101/vm-101-memory-again.raw")).expect("the memory is there");
     assert!(memory(primary) == memory(replica), "the copies of the memory differ");
 
+    // A late mount puts another file in the place of the replica's memory.
+    pvesr(primary, "disable 101-0").await;
+    wait_for(primary, "101", State::Stale).await;
+    let other = path(replica, "101/other");
+    fs::write(&other, [7; BLOCK]).expect("the storage is writable");
+    fs::rename(other, path(replica, "101/vm-101-memory-again.raw")).expect("our file");
+    pvesr(primary, "enable 101-0").await;
+    assert_snapshots(primary, replica, "101", &[("again", 3)]).await;
+    assert!(memory(primary) == memory(replica), "the other file has stayed");
+
     // A clone of a running VM reads its disk as a backup does.
     let generation = record(primary, "101").await.generation;
     qm_line(primary, "clone 101 103 --full 1").await;

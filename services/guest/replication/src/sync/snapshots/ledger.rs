@@ -77,6 +77,12 @@ impl Ledger {
         Ok(local::read::<Self>(registry, vmid, FILE).await?.is_some())
     }
 
+    /// Whether this part is listed, even if its volume has been replaced since, as by a late mount.
+    pub(super) async fn names(registry: &Registry, vmid: Vmid, part: &Part) -> Result<bool> {
+        let ledger: Self = local::read(registry, vmid, FILE).await?.unwrap_or_default();
+        Ok(ledger.entries.iter().any(|entry| entry.part == *part))
+    }
+
     /// The entry in the place of this part.
     pub(super) fn find(&self, part: &Part) -> Option<&Entry> {
         self.entries.iter().find(|entry| entry.part.has_place_of(part))

@@ -301,9 +301,13 @@ async fn receive_whole(
         return Err(invalid_field("part", "expected a raw volume of one of the guest's snapshots"));
     }
     let (ids, parts) = (BTreeSet::from([part.volume.clone()]), std::slice::from_ref(part));
-    if Ledger::read(registry, vmid).await?.find(part).is_some_and(|entry| entry.part.is_whole) {
+    let exists = !local::identity(registry, &ids).await?.is_empty();
+    // As with a disk, the job owns the name that it has listed, and the primary is sending the content.
+    if Ledger::read(registry, vmid).await?.find(part).is_some_and(|entry| entry.part.is_whole)
+        || (exists && Ledger::names(registry, vmid, part).await?)
+    {
         delete(driver, part, &export).await?;
-    } else if !local::identity(registry, &ids).await?.is_empty() {
+    } else if exists {
         let message = format!(
             "guest {vmid}: node '{}' already has a volume {volume}, which is not this job's replica; check it, and delete \
              it there with 'pvesm free'",
