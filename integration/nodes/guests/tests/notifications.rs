@@ -57,8 +57,8 @@ async fn cluster() -> (Lab, Smtp) {
         "",
     )
     .await;
-    // The load and the free space of the test's host are not under test.
-    for id in ["DISK_SLOW", "LATENCY_HIGH", "STORAGE_NEARLY_FULL"] {
+    // The load, the free space and the KVM of the test's host are not under test.
+    for id in ["DISK_SLOW", "KVM_MISSING", "LATENCY_HIGH", "STORAGE_NEARLY_FULL"] {
         cli::done(node, &words(&format!("health mute {id} --for 1d --reason host"))).await;
     }
     create(node, "100", &["--startup", "down=1"]).await;
