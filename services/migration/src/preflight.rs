@@ -474,10 +474,11 @@ fn plan(
     Ok(Plan { sends_snapshots, speed, downtime, downtime_max: downtime.max(DOWNTIME_MAX), ..plan })
 }
 
-/// The value of `migrate_downtime` or `migrate_speed`, if it is in the range 0 to 2000.
+/// The value of `migrate_downtime` or `migrate_speed`, if it is valid. QEMU allows a downtime of at most 2000 s.
 fn migrate_setting(config: &VmConfig, key: &str) -> Option<f64> {
     let number: f64 = config.get(key)?.parse().ok()?;
-    (0.0..=2000.0).contains(&number).then_some(number)
+    let max = if key == "migrate_downtime" { 2000.0 } else { f64::from(1 << 30) };
+    (0.0..=max).contains(&number).then_some(number)
 }
 
 /// The plan as far as the record tells it, which is all that the recovery of an interrupted migration needs.
@@ -522,6 +523,7 @@ mod tests {
         assert_eq!(setting(text, "migrate_downtime"), Some(0.3));
         assert_eq!(setting(text, "migrate_speed"), None);
         assert_eq!(setting("\u{feff}migrate_speed: 7\n", "migrate_speed"), Some(7.0));
+        assert_eq!(setting("migrate_speed: 2500\n", "migrate_speed"), Some(2500.0));
         assert_eq!(setting("migrate_downtime: NaN\n", "migrate_downtime"), None);
     }
 
