@@ -12,7 +12,7 @@ use crate::global::Global;
 ///
 /// Rules are stored in /etc/pve: firewall/cluster.fw for the cluster, nodes/NODE/host.fw for a node and firewall/VMID.fw for a
 /// guest. Changes are applied on all nodes within a second. If a file has an error, its last valid rules stay active; if there
-/// are none, the invalid line is skipped.
+/// are none, an invalid rule admits nothing, and can drop traffic.
 #[derive(Debug, Parser)]
 #[command(
     name = "pve-firewall",
