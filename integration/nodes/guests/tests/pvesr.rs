@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 const VM: &str = "--memory 16 --vga none --kvm 0";
 const REPLICA: &str = "local:100/vm-100-disk-0.raw";
 
-/// Node 1 has the stopped VM 110 and the running VM 112.
+/// Node 1 has the running VM 112, and the stopped VM 110. That is a linked clone, whose first copy waits for its start.
 const ROWS: &[Row<'_>] = &[
     Row {
         id: "GUEST_UNPROTECTED",
@@ -104,7 +104,8 @@ async fn a_job_is_managed_from_a_third_node(lab: &Lab) {
     api(node, "create /cluster/replication --id 100-0 --type local --target hp2 --mode sync --rate 50").await;
     rejects(node, "create-local-job 100-0 hp3 --mode sync", "REPLICATION_JOB_EXISTS").await;
     rejects(node, "create-local-job 100-1 hp3 --mode sync", "REPLICATION_JOB_INVALID").await;
-    assert_eq!(states_are(node, json!(["pending"])).await["unprotected_cause"], "created");
+    // The stopped VM gets its first copy by itself.
+    states_are(node, json!(["current"])).await;
     qm_line(primary, "start 100").await;
     assert_eq!(states_are(node, json!(["current"])).await["recoverable"], true);
 
@@ -152,13 +153,26 @@ async fn jobs_are_managed_by_commands_and_routes_and_their_faults_are_findings()
     }
     let lab = Lab::cluster(3).await;
     let script = format!(
-        "for vmid in 100 110 112; do qm create $vmid {VM} --virtio0 local:0.004,format=raw; done
+        "for vmid in 100 109 112; do qm create $vmid {VM} --virtio0 local:0.004,format=raw; done
+         qm template 109; qm clone 109 110; qm clone 109 111
          qm create 101 {VM} --ide0 local:0.001,format=raw --scsi0 local:0.001,cache=unsafe
          qm set 112 --hotplug 0 --virtio1 local:0.004; qm start 112"
     );
     sh(lab.node(1), &script).await;
     invalid_jobs_are_rejected(lab.node(3)).await;
     a_job_is_managed_from_a_third_node(&lab).await;
+    pvesr(lab.node(1), "create-local-job 111-0 hp2 --mode sync").await;
+    wait::until("the job of the stopped linked clone is pending", async || {
+        let jobs: Value =
+            serde_json::from_str(&pvesr(lab.node(3), "status --guest 111 -o json").await).unwrap();
+        if jobs[0]["state"] == "pending" && jobs[0]["unprotected_cause"] == "created" {
+            Ok(())
+        } else {
+            Err(jobs)
+        }
+    })
+    .await;
+    sh(lab.node(1), "qm destroy 111").await;
     run(&lab, ROWS).await;
 
     let edit = r"{ pvecm cfg get replication.cfg; printf '\nlocal: 100-1\n\ttarget hp2\n\tdisable 1\n\trate fast\n'; } >edited
