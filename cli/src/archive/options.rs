@@ -26,6 +26,12 @@ pub(super) struct Options {
     /// Compression; 0 means none, 1 means lzo [default: zstd]
     #[arg(long, value_parser = ["0", "1", "gzip", "lzo", "zstd"])]
     compress: Option<String>,
+    /// Threads of zstd; 0 means half of the cores [default: 0]
+    #[arg(long, value_name = "THREADS")]
+    zstd: Option<u32>,
+    /// Use pigz for gzip, with this many threads; 1 means half of the cores, 0 means gzip itself [default: 0]
+    #[arg(long, value_name = "THREADS")]
+    pigz: Option<u32>,
     /// Read bandwidth limit in KiB/s; 0 means unlimited [default: 0]
     #[arg(long, value_name = "KIB")]
     bwlimit: Option<u64>,
@@ -74,6 +80,8 @@ impl Options {
             ("stopwait", number(self.stopwait)),
             ("storage", self.storage.clone().filter(|name| !name.is_empty())),
             ("compress", self.compress.clone()),
+            ("zstd", number(self.zstd.map(u64::from))),
+            ("pigz", number(self.pigz.map(u64::from))),
             ("bwlimit", number(self.bwlimit)),
             ("prune-backups", self.prune_backups.clone().filter(|policy| !policy.is_empty())),
             ("maxfiles", number(self.maxfiles.map(u64::from))),

@@ -30,7 +30,6 @@ const GAPS: &[Gap] = &[
         "the old blocks of a running VM are always copied beside its disk or the archive",
     ),
     Gap::ignored("vzdump", "--ionice= --performance=", "only --bwlimit limits the load"),
-    Gap::ignored("vzdump", "--pigz= --zstd=", "the compressor uses its default number of threads"),
     Gap::ignored("vzdump", "--job-id=", "the notification names no job"),
     Gap::ignored("vzdump", "--lockwait=", "backups of different guests do not wait for each other"),
     Gap::ignored(

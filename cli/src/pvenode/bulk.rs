@@ -19,6 +19,9 @@ pub(super) struct Start {
     /// Also start guests without onboot
     #[arg(long)]
     force: bool,
+    /// How many guests of one order start at once [default: max_workers of datacenter.cfg, or 16]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
+    max_workers: Option<u32>,
 }
 
 /// Shut the node's guests down, in reverse startup order. HA guests are skipped.
@@ -37,9 +40,9 @@ pub(super) struct Stop {
 
 impl Start {
     pub(super) async fn run(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-        let response =
-            client.guests().start_all(StartAllRequest { vmids: self.vms, force: self.force }).await;
-        print(response, |line| line.message, out).await
+        let max_workers = self.max_workers.unwrap_or(0);
+        let request = StartAllRequest { vmids: self.vms, force: self.force, max_workers };
+        print(client.guests().start_all(request).await, |line| line.message, out).await
     }
 }
 

@@ -261,7 +261,7 @@ async fn doctor_lists_rejected_settings_as_findings_and_ignored_ones_as_warnings
     assert_eq!(doctor(&[]).await, ["", ""]);
     let storages = "dir: local\n\tpath /var/lib/vz\n\tcontent iso\n\niscsi: san\n\tportal san.example\n";
     cli::put(node, "storage.cfg", storages).await;
-    cli::put(node, "datacenter.cfg", "max_workers: 2\n").await;
+    cli::put(node, "datacenter.cfg", "keyboard: de\n").await;
     cli::put(node, "nodes/hp1/qemu-server/100.conf", "kvm: 0\nnet0: virtio,host-tunnel=1,tag=0\n").await;
     cli::put(node, "nodes/hp1/qemu-server/101.conf", "kvm: 0\nscsi0: san:0.0.1.scsi-36001\n").await;
     cli::put(node, "nodes/hp1/host.fw", "[OPTIONS]\nnf_conntrack_max: 1000000\n").await;
@@ -279,8 +279,7 @@ async fn doctor_lists_rejected_settings_as_findings_and_ignored_ones_as_warnings
         (&findings, &["storage.cfg: iscsi:san: ", "qemu-server/100.conf: net0: invalid value 'tag=0'"][..]),
         (
             &warnings,
-            &["totem.tokn", "datacenter.cfg: max_workers: ", "100.conf: net0: 'host-tunnel'", "host.fw:2: "]
-                [..],
+            &["totem.tokn", "datacenter.cfg: keyboard: ", "100.conf: net0: 'host-tunnel'", "host.fw:2: "][..],
         ),
     ] {
         assert!(

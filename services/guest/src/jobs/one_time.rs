@@ -121,7 +121,7 @@ pub(crate) fn check_notification(settings: &[ConfigEntry]) -> Result<(), Error> 
 fn further_settings(request: &RunBackupJobRequest, access: Access) -> Result<Vec<(String, String)>, Error> {
     let is_hint = |key: &str| {
         NOTIFICATION_KEYS.contains(&key)
-            || ["script", "exclude-path"].contains(&key)
+            || ["script", "exclude-path", "zstd", "pigz"].contains(&key)
             || JOBS.keys.rows.iter().any(|row| row.support == Support::Ignored && row.has_name(key))
     };
     let is_override = |key: &str| ["bwlimit", "compress", "protected", "remove"].contains(&key);

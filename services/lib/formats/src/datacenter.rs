@@ -17,6 +17,11 @@ use crate::{
 /// The effect of an invalid value of `migration`, as the end of a finding.
 const MIGRATIONS_FAIL: &str = "; migrations fail until this is corrected";
 
+/// The default number of concurrent starts. A start mostly waits, so the number of cores is no measure for it.
+const PARALLEL_STARTS: u32 = 16;
+/// The most concurrent migrations of a drain.
+const PARALLEL_MIGRATIONS_MAX: u32 = 16;
+
 /// The file. Values are validated when they are read, so an error in one option does not affect the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq, derive_more::Display)]
 pub struct DatacenterConfig(KeyValueFile);
@@ -63,6 +68,23 @@ impl DatacenterConfig {
     #[must_use]
     pub fn migration_bwlimit(&self) -> Option<u64> {
         migration_bwlimit(self.get("bwlimit"))
+    }
+
+    /// `max_workers`; `None` if it is missing or invalid.
+    fn max_workers(&self) -> Option<u32> {
+        parse_max_workers(self.get("max_workers")?)
+    }
+
+    /// How many guests a node starts at once.
+    #[must_use]
+    pub fn parallel_starts(&self) -> u32 {
+        self.max_workers().unwrap_or(PARALLEL_STARTS)
+    }
+
+    /// How many guests a drain moves from a node at once; `None` leaves that to the caller.
+    #[must_use]
+    pub fn parallel_migrations(&self) -> Option<usize> {
+        self.max_workers().map(|workers| workers.min(PARALLEL_MIGRATIONS_MAX) as usize)
     }
 
     /// `next-id`: the VMIDs that are assigned automatically. An invalid bound counts as the default.
@@ -131,6 +153,12 @@ impl DatacenterConfig {
             _ => ShutdownPolicy::Conditional,
         }
     }
+}
+
+/// Parses the value of `max_workers`.
+#[must_use]
+pub fn parse_max_workers(text: &str) -> Option<u32> {
+    text.parse().ok().filter(|workers| *workers > 0)
 }
 
 /// Parses the value of `placement: replica-timeout=`.

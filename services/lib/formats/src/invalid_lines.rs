@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn valid_lines_are_accepted_even_if_they_have_no_effect() {
-        let options = "max_workers: 2\nfencing: hardware\nmac_prefix: 02:aa\nha: lease=10\nnext-id: lower=100,upper=107\n\
+        let options = "keyboard: de\nmax_workers: 2\nfencing: hardware\nmac_prefix: 02:aa\nha: lease=10\nnext-id: lower=100,upper=107\n\
             bwlimit: default=1,migration=9216\nreplication: network=10.1.2.0/24\ncatalog_mirror: http://127.0.0.1:1\n\
             crs: ha=static,ha-auto-rebalance=1,ha-auto-rebalance-hold-duration=0\nhttp_proxy: http://127.0.0.1:1\n\
             placement: memory-overcommit=200,require-failover-capacity=1\n";

@@ -29,7 +29,7 @@ fn each_file_is_checked_against_its_own_table() {
         ),
         ("virtual-guest/cpu-models.conf", "cpu-model: a\n\tflags avx\n", "rejected cpu-model:a"),
         ("nodes/a/lxc/101.conf", "hostname: a\ndev0: /etc/shadow\n", "rejected dev0"),
-        ("datacenter.cfg", "migration: secure\nmax_workers: 4\n", "ignored max_workers"),
+        ("datacenter.cfg", "migration: secure\nmax_workers: 4\nkeyboard: de\n", "ignored keyboard"),
         ("storage.cfg", "iscsi: san\n\tportal a\n\nlvm: thick\n\tvgname pve\n", "rejected iscsi:san"),
         ("jobs.cfg", "\u{feff}vzdump: daily\r\n\tall 1\r\n", "rejected vzdump:daily"),
         ("ha/resources.cfg", "ct: 100\n\nvm: 101\n\tstate startd\n", "rejected vm:101"),

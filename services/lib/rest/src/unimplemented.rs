@@ -27,7 +27,6 @@ const TABLE: &[(&str, &str, Support, &str)] = &[
     ("POST /qemu/{vmid}/template", "disk", Rejected, "all disks are converted together"),
     ("POST /move_disk", "target-vmid target-disk target-digest", Rejected, NO_REASSIGNMENT),
     ("POST /move_volume", "target-vmid target-volume target-digest", Rejected, NO_REASSIGNMENT),
-    ("POST /startall", "max-workers", Ignored, "guests start one after another"),
     ("POST /stopall", "max-workers", Ignored, "all guests of one startup order shut down at once"),
     ("POST /vzdump", "job-id", Ignored, "the notification names no job"),
     ("POST /vzdump", "lockwait", Ignored, "backups of different guests do not wait for each other"),

@@ -24,8 +24,9 @@ pub(super) const CANNOT: &str = "cannot ";
 
 /// Begins the reason of a guest that a shutdown need not wait for.
 pub(crate) const CANNOT_LEAVE: &str = "cannot leave its node, which is in maintenance";
-/// Concurrent moves from one node that the manager begins on its own. More would share one link, and might never converge.
-const MOVES_MAX: usize = 4;
+/// Concurrent moves from one node that the manager begins on its own, unless `max_workers` is set. More would share one link,
+/// and might never converge.
+const DEFAULT_MOVES: usize = 4;
 
 /// The decision that a service waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -249,7 +250,8 @@ impl Round<'_> {
             });
             let home = home.and_then(|home| cluster.nodes.get_key_value(home)).map(|(name, _)| name.as_str());
             let Some(target) = home.or_else(|| self.review(planner, cluster, sid)) else { continue };
-            if moving.get(&self.new.service_status[&sid].node).is_some_and(|count| *count >= MOVES_MAX) {
+            if moving.get(&self.new.service_status[&sid].node).is_some_and(|count| *count >= self.moves_max())
+            {
                 continue;
             }
             let service = &self.new.service_status[&sid];
@@ -309,7 +311,7 @@ impl Round<'_> {
         for planned in &plan.moves {
             let Some(sid) = own.get(&planned.vmid) else { continue };
             let count = moving.entry(planned.from.clone()).or_default();
-            if *count < MOVES_MAX {
+            if *count < self.moves_max() {
                 *count += 1;
                 let target = self.drain_target(planner, *sid, planned);
                 self.explain(&planned.explanation, target);
@@ -403,6 +405,11 @@ impl Round<'_> {
     fn has_group(&self, sid: Sid) -> bool {
         let name = self.files.resources()[&sid].group.as_deref();
         name.is_some_and(|name| self.files.groups().get(name).is_some())
+    }
+
+    /// The most concurrent moves from one node.
+    fn moves_max(&self) -> usize {
+        self.cluster.inputs.inventory.datacenter().parallel_migrations().unwrap_or(DEFAULT_MOVES)
     }
 
     /// `crs: ha-rebalance-on-start=` in datacenter.cfg.

@@ -10,8 +10,8 @@ use quorate_formats::ha::maintenance::{Node, Phase, Progress, Purpose, State};
 use super::pass::{Guest, Pass, stuck, unstick};
 use crate::status;
 
-/// Concurrent operations for one node.
-const PARALLEL: usize = 2;
+/// Concurrent operations for one node, unless `max_workers` is set.
+const DEFAULT_PARALLEL: usize = 2;
 /// Attempts for one guest, until the request is repeated.
 pub(super) const ATTEMPTS: usize = 4;
 /// Seconds before the first retry; the delay then doubles.
@@ -193,7 +193,8 @@ impl<'a> Pass<'a> {
             Purpose::Return | Purpose::Start => operation.to == name,
             Purpose::Rebalance => false,
         });
-        own.count() < PARALLEL
+        own.count()
+            < self.view.inputs.inventory.datacenter().parallel_migrations().unwrap_or(DEFAULT_PARALLEL)
     }
 
     /// The running HA guests that the manager has moved, or is moving, off this node and will bring back.

@@ -1,7 +1,7 @@
 //! The start and shutdown order of guests: `startup: order=1,up=30,down=60`.
 //!
-//! Guests start by ascending order, those without one last, and ties by VMID. `up` delays the next guest. They shut down in the
-//! reverse order.
+//! Guests start by ascending order, those without one last. Those of one order start together, beginning with the lowest VMID,
+//! except that `up` delays all guests after its own. They shut down in the reverse order.
 
 use std::time::Duration;
 
@@ -65,13 +65,24 @@ pub struct Step {
     pub vmid: Vmid,
     /// The delay before the next step.
     pub then_wait: Duration,
+    /// Its position.
+    order: Option<u32>,
 }
 
 /// The order in which these guests start.
 #[must_use]
 pub fn plan(mut guests: Vec<(Vmid, Startup)>) -> Vec<Step> {
     guests.sort_by_key(|(vmid, startup)| (startup.order.is_none(), startup.order, *vmid));
-    guests.into_iter().map(|(vmid, startup)| Step { vmid, then_wait: startup.up }).collect()
+    guests
+        .into_iter()
+        .map(|(vmid, startup)| Step { vmid, then_wait: startup.up, order: startup.order })
+        .collect()
+}
+
+/// Splits a [`plan`] into the groups that start together. A group has one order, and only its last guest may have a delay.
+#[must_use]
+pub fn groups(steps: &[Step]) -> Vec<&[Step]> {
+    steps.chunk_by(|step, next| step.order == next.order && step.then_wait.is_zero()).collect()
 }
 
 /// The default shutdown timeout.
@@ -104,6 +115,15 @@ mod tests {
         let order: Vec<(u32, u64)> =
             steps.iter().map(|step| (step.vmid.get(), step.then_wait.as_secs())).collect();
         assert_eq!(order, [(103, 0), (101, 5), (100, 0), (102, 1)]);
+    }
+
+    #[test]
+    fn guests_of_one_order_start_together_up_to_a_delay() {
+        let settings = ["", "2", "2,up=5", "2", "1", "", "1"];
+        let steps = plan((100..).zip(settings).map(|(vmid, startup)| guest(vmid, startup)).collect());
+        let vmids = |group: &[Step]| group.iter().map(|step| step.vmid.get()).collect();
+        let together: Vec<Vec<u32>> = groups(&steps).into_iter().map(vmids).collect();
+        assert_eq!(together, [vec![104, 106], vec![101, 102], vec![103], vec![100, 105]]);
     }
 
     #[test]

@@ -158,7 +158,12 @@ pub static DATACENTER: Schema = lenient(&[
     ),
     ignored("mac_prefix", Other, "new MAC addresses begin with BC:24:11"),
     options("replication", Some("type"), &REPLICATION_NETWORK),
-    ignored("max_workers", Any, "it does not limit parallel tasks"),
+    implemented(
+        "max_workers",
+        Form("a number above 0", |text| crate::datacenter::parse_max_workers(text).is_some()),
+        "how many guests a node starts at once (default 16), and how many maintenance moves at once (at most 16)",
+    ),
+    ignored("max_workers", Other, "the defaults apply"),
     options("next-id", None, &NEXT_ID),
     implemented("http_proxy", Any, "the proxy for downloads, notifications and ACME"),
     implemented("catalog_mirror", Any, "a URL that replaces the servers of pveam; not a key of Proxmox VE"),

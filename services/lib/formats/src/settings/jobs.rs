@@ -120,11 +120,14 @@ pub static JOBS: SectionSchema = SectionSchema {
                 "a running VM's old blocks are always copied to the storage of its disk",
             ),
             ignored("tmpdir", Any, "temporary data is stored beside the volumes or the archive"),
-            ignored(
-                "ionice zstd pigz performance pbs-change-detection-mode quiet",
-                Any,
-                "this tuning has no effect",
+            implemented("zstd", Integer, "the threads of zstd; 0, the default, is half of the cores"),
+            implemented(
+                "pigz",
+                Integer,
+                "gzip through pigz with these threads; 1 is half of the cores, and 0 is off",
             ),
+            ignored("zstd pigz", Other, "the default number of threads applies"),
+            ignored("ionice performance pbs-change-detection-mode quiet", Any, "this tuning has no effect"),
         ],
         unknown: Support::Ignored,
         invalid: Support::Rejected,

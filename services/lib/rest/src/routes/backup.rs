@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The parameters of `vzdump` that have no effect.
-const HINTS: &str = "fleecing ionice pbs-change-detection-mode performance pigz quiet tmpdir zstd";
+const HINTS: &str = "fleecing ionice pbs-change-detection-mode performance quiet tmpdir";
 
 pub(super) fn routes() -> Vec<Route> {
     let hints = HINTS.split(' ').map(|name| Param::string(name).describe("No effect; the task log says so."));
@@ -50,6 +50,8 @@ pub(super) fn routes() -> Vec<Route> {
             Param::string("dumpdir").describe("Reserved for root on a node."),
             Param::choice("mode", &["snapshot", "suspend", "stop"]),
             Param::choice("compress", &["0", "1", "gzip", "lzo", "zstd"]),
+            Param::string("zstd").describe("The threads of zstd; 0, the default, is half of the cores."),
+            Param::string("pigz").describe("Use pigz for gzip, with these threads; 1 is half of the cores."),
             Param::integer("bwlimit").min(0).describe("In KiB/s."),
             Param::integer("stopwait").min(0).describe("In minutes."),
             Param::string("notes-template"),
@@ -142,7 +144,11 @@ async fn run(c: Context) -> Result<Value> {
         notification: Vec::new(),
     };
     let hint = |key: &str| Some(ConfigEntry { key: key.to_owned(), value: c.str(key)?.to_owned() });
-    let hints = HINTS.split(' ').chain(NOTIFICATION_KEYS).chain(["script", "stdexcludes"]).filter_map(hint);
+    let hints = HINTS
+        .split(' ')
+        .chain(NOTIFICATION_KEYS)
+        .chain(["script", "stdexcludes", "zstd", "pigz"])
+        .filter_map(hint);
     let patterns =
         c.str("exclude-path").unwrap_or_default().split(['\n', '\0']).filter(|line| !line.is_empty());
     let patterns =

@@ -45,7 +45,12 @@ pub(super) fn node_routes() -> Vec<Route> {
     let vms = || Param::list("vms").describe("Consider only these guests.");
     vec![
         Route::post("/nodes/{node}/startall", "Start the node's guests that have 'onboot'.", start_all)
-            .params([vms(), Param::boolean("force").describe("Also start those without 'onboot'.")]),
+            .params([
+                vms(),
+                Param::boolean("force").describe("Also start those without 'onboot'."),
+                Param::string("max-workers")
+                    .describe("Concurrent starts. Default: max_workers of datacenter.cfg, or 16."),
+            ]),
         Route::post("/nodes/{node}/stopall", "Shut the node's guests down.", stop_all).params([
             vms(),
             timeout(),
@@ -100,7 +105,11 @@ async fn resume(c: Context) -> Result<Value> {
 }
 
 async fn start_all(c: Context) -> Result<Value> {
-    task(&c, "GuestService/StartAll", StartAllRequest { vmids: vmids(&c)?, force: c.flag("force") }).await
+    let max_workers = c.str("max-workers").map_or(Some(0), quorate_formats::datacenter::parse_max_workers);
+    let max_workers =
+        max_workers.ok_or_else(|| crate::Error::param("max-workers", "expected a number above 0"))?;
+    let request = StartAllRequest { vmids: vmids(&c)?, force: c.flag("force"), max_workers };
+    task(&c, "GuestService/StartAll", request).await
 }
 
 async fn stop_all(c: Context) -> Result<Value> {
