@@ -41,6 +41,7 @@ const FILES: &[&str] = &[
     "quorate/cluster/v1/qdevice.proto",
     "quorate/cluster/v1/ssh_key.proto",
     "quorate/cluster/v1/restore.proto",
+    "quorate/cluster/v1/recovery.proto",
     "quorate/cluster/v1/evacuation.proto",
     "quorate/cluster/v1/update.proto",
     "quorate/cluster/v1/floating_address.proto",

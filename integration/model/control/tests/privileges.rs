@@ -175,6 +175,7 @@ nobody:
     guest.Hold HoldGuests ShutDownHeldGuests ReleaseGuests
     cluster.Update GetUpdateReadiness WritePackage ReadPackage
     cluster.Restore PlanRestore ApplyRestore ActivateImport
+    cluster.Recovery PlanRecovery Recover
     quorum.Quorum SetExpected Reload
     membership.Membership Group AttachService Reload Leave CheckConfiguration
     firewall.Firewall CheckGuest Start Stop
@@ -196,6 +197,7 @@ nobody:
     guest.Storage FreeVolume ReadVolume WriteVolume
     guest.StorageConfig AddStorage
     ha.Mover Evacuate
+    ha.Placement PlanArrivals
     system.System SetDns SetHosts
     migration.MigrationPeer Inspect Receive WriteVolume Discard Resume
 ";

@@ -228,6 +228,7 @@ fn membership(table: &mut Table) {
     service(table, "quorate.cluster.v1.SshKeyService").add("UpdateSshKeys", only(Local));
     service(table, "quorate.cluster.v1.RestoreService")
         .add("PlanRestore ApplyRestore ActivateImport", only(Root));
+    service(table, "quorate.cluster.v1.RecoveryService").add("PlanRecovery Recover", only(Root));
     service(table, "quorate.quorum.v1.QuorumService")
         .add("GetStatus Watch", audit())
         .add("SetExpected Reload", only(Local));
@@ -524,7 +525,8 @@ fn placement(table: &mut Table) {
         );
     service(table, "quorate.ha.v1.PlacementService")
         .add("ExplainGuest CheckStart", by_request(Read, EXPLAIN, explain_guest))
-        .add("PlanDrain GetCapacity", cluster_all(Read, &[SysAudit, VmAudit]));
+        .add("PlanDrain GetCapacity", cluster_all(Read, &[SysAudit, VmAudit]))
+        .add("PlanArrivals", only(Local));
     service(table, "quorate.ha.v1.MoverService").add("Evacuate", only(Local));
     service(table, "quorate.ha.v1.MaintenanceService")
         .add("GetMaintenanceStatus", cluster_all(Read, &[SysAudit, VmAudit]))

@@ -3,11 +3,13 @@
 //! | file | contents |
 //! |---|---|
 //! | `answers.rs` | the answers for a given model, without I/O |
+//! | `arrivals.rs` | the places of guests that do not exist yet, without I/O |
 //! | `convert.rs` | the engine's plans and explanations as API messages |
 //! | `monitor.rs` | the failover capacity and the guests' verdicts as metrics |
 //! | `quorum.rs` | the effect of a node's loss on the quorum |
 
 mod answers;
+mod arrivals;
 pub(crate) mod convert;
 mod monitor;
 mod quorum;
@@ -268,6 +270,15 @@ impl PlacementService for Service {
         let (request, view) = (request.into_inner(), self.models.fresh().await?);
         let plan = compute(move || answers::drain(&view.model(), &request)).await?;
         Ok(Response::new(api::PlanDrainResponse { plan: Some(plan) }))
+    }
+
+    async fn plan_arrivals(
+        &self,
+        request: Request<api::PlanArrivalsRequest>,
+    ) -> Reply<api::PlanArrivalsResponse> {
+        let (request, view) = (request.into_inner(), self.models.fresh().await?);
+        let guests = compute(move || Ok(arrivals::plan(view.model(), &request))).await?;
+        Ok(Response::new(api::PlanArrivalsResponse { guests }))
     }
 
     async fn get_capacity(

@@ -39,6 +39,8 @@ pub const CERTIFICATE_RENEWAL: &str = "priv/quorate/certificate-renewal";
 /// The directory with one empty file per restored or dismissed conflict copy. It is replicated, so one command settles the copies
 /// of all nodes that lost the same changes.
 pub const RESOLVED_CONFLICTS: &str = "priv/quorate/conflicts";
+/// The saved config store from which `pvecm recover` has restored the configuration.
+pub const RECOVERY: &str = "priv/quorate/recovery.json";
 /// The directory of the guest leases.
 pub const LEASES: &str = "priv/lease";
 /// The directory of the records of guest operations.

@@ -64,6 +64,8 @@ pub static ALL: &[StateFile] = &[
     ),
     // An old record would update and reboot nodes.
     file("priv/quorate/update.json", Daemon, Skipped, "state of the rolling update"),
+    // An old record would make a recovery skip the configuration.
+    file(paths::RECOVERY, User, Skipped, "which saved config store `pvecm recover` has restored"),
     file(paths::HA_MANAGER_STATUS, Daemon, Skipped, "state of the HA manager"),
     file("ha/crm_commands", Daemon, Skipped, "queued commands for the HA manager"),
     file("ha/disarm", User, Skipped, "the request to disarm HA"),

@@ -89,6 +89,11 @@ pub static STORAGE: SectionSchema = SectionSchema {
             "restic: /DIRECTORY, rest:https://HOST/PATH or s3:https://HOST/BUCKET; not a key of Proxmox VE",
         ),
         implemented(
+            "save-config",
+            Boolean,
+            "restic: 0 keeps backups from saving the config store with its secrets; not a key of Proxmox VE",
+        ),
+        implemented(
             "vgname thinpool",
             Form("an LVM name", is_lvm_name),
             "the volume group and the thin pool",
