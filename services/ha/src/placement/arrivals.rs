@@ -18,18 +18,12 @@ const NOWHERE: &str = "";
 pub(super) fn plan(mut model: Cluster, request: &PlanArrivalsRequest) -> Vec<PlannedArrival> {
     // The guests of an earlier attempt are still stopped.
     model.guests.values_mut().for_each(|guest| guest.is_active = true);
+    // The nodes' reports lag behind a storage.cfg that was just restored, so the caller asks the nodes.
+    model.nodes.values_mut().for_each(|node| node.storages = None);
     let mut arrivals = Vec::from_iter(request.guests.iter().map(|arrival| (arrival, needs(arrival))));
     arrivals.sort_by_key(|(arrival, needs)| (Reverse(needs.memory), arrival.vmid));
-    let mut planned = Vec::new();
-    for (arrival, mut needs) in arrivals {
-        let mut place = place(&mut model, arrival, &needs);
-        if place.node.is_empty() && !request.fallback_storage.is_empty() {
-            needs.disks.iter_mut().for_each(|disk| disk.storage.clone_from(&request.fallback_storage));
-            let storage = request.fallback_storage.clone();
-            place = PlannedArrival { storage, ..self::place(&mut model, arrival, &needs) };
-        }
-        planned.push(place);
-    }
+    let mut planned =
+        Vec::from_iter(arrivals.iter().map(|(arrival, needs)| place(&mut model, arrival, needs)));
     planned.sort_by_key(|place| place.vmid);
     planned
 }
@@ -40,8 +34,9 @@ fn needs(arrival: &Arrival) -> Needs {
     let mut needs = Needs::of(kind, &arrival.config);
     needs.host_devices.clear();
     needs.disks.retain(|disk| !disk.is_iso);
-    // Each disk gets a new volume, whether or not a start needs it.
-    needs.disks.iter_mut().for_each(|disk| disk.is_attached = true);
+    if !arrival.storage.is_empty() {
+        needs.disks.iter_mut().for_each(|disk| disk.storage.clone_from(&arrival.storage));
+    }
     needs
 }
 
@@ -80,7 +75,7 @@ fn place(model: &mut Cluster, arrival: &Arrival, needs: &Needs) -> PlannedArriva
     for (storage, free) in model.nodes.get_mut(&node).into_iter().flat_map(|node| &mut node.free_space) {
         *free = free.saturating_sub(bytes_on(storage));
     }
-    PlannedArrival { vmid, node, storage: String::new(), obstacle: obstacles.join("; ") }
+    PlannedArrival { vmid, node, obstacle: obstacles.join("; ") }
 }
 
 #[cfg(test)]
@@ -89,47 +84,39 @@ mod tests {
 
     use super::*;
 
-    /// Nodes `a` and `b` with 100 MiB and the storage `local` each.
+    /// Nodes `a` and `b` with 100 MiB each.
     fn model() -> Cluster {
-        let node = Node {
-            memory: Some(Memory { capacity: 100 << 20, measured_free: None }),
-            storages: Some(["local".to_owned()].into()),
-            ..Node::default()
-        };
+        let node =
+            Node { memory: Some(Memory { capacity: 100 << 20, measured_free: None }), ..Node::default() };
         Cluster { nodes: ["a", "b"].map(|name| (name.to_owned(), node.clone())).into(), ..Cluster::default() }
     }
 
-    fn arrival(vmid: u32, memory: u32, storage: &str) -> Arrival {
-        let config = format!("memory: {memory}\nscsi0: {storage}:{vmid}/vm-{vmid}-disk-0.raw,size=1G\n");
+    fn arrival(vmid: u32, memory: u32) -> Arrival {
+        let config = format!("memory: {memory}\nscsi0: local:{vmid}/vm-{vmid}-disk-0.raw,size=1G\n");
         Arrival { vmid, config, ..Arrival::default() }
     }
 
-    fn planned(model: Cluster, guests: &[Arrival], fallback: &str) -> Vec<PlannedArrival> {
-        plan(model, &PlanArrivalsRequest { guests: guests.to_vec(), fallback_storage: fallback.to_owned() })
+    fn planned(model: Cluster, guests: &[Arrival]) -> Vec<PlannedArrival> {
+        plan(model, &PlanArrivalsRequest { guests: guests.to_vec() })
     }
 
     #[test]
     fn guests_are_spread_and_one_that_could_run_nowhere_still_gets_a_node() {
-        let places = planned(model(), &[100, 101, 102].map(|vmid| arrival(vmid, 60, "local")), "");
+        let places = planned(model(), &[100, 101, 102].map(|vmid| arrival(vmid, 60)));
         assert_eq!(Vec::from_iter(places.iter().map(|place| &*place.node)), ["a", "b", "a"]);
         assert_eq!(Vec::from_iter(places.iter().map(|place| place.obstacle.is_empty())), [true, true, false]);
     }
 
     #[test]
-    fn only_a_guest_without_its_storage_goes_to_the_fallback() {
-        let guests = [arrival(100, 16, "local"), arrival(101, 16, "gone")];
-        let places = planned(model(), &guests, "");
-        assert!(places[1].node.is_empty() && places[1].obstacle.contains("'gone'"), "{places:?}");
-        let places = planned(model(), &guests, "local");
-        assert_eq!([&*places[0].storage, &places[1].storage, &places[1].node], ["", "local", "b"]);
-    }
-
-    #[test]
     fn a_guest_returns_to_its_home_unless_that_is_excluded_or_full() {
-        let node = |model, arrival| planned(model, &[arrival], "").remove(0).node;
-        let guest = Arrival { home: "b".to_owned(), ..arrival(100, 16, "local") };
+        let node = |model, arrival| planned(model, &[arrival]).remove(0).node;
+        let guest = Arrival { home: "b".to_owned(), ..arrival(100, 16) };
         assert_eq!(node(model(), guest.clone()), "b");
         assert_eq!(node(model(), Arrival { excluded: vec!["b".to_owned()], ..guest.clone() }), "a");
+        assert_eq!(
+            node(model(), Arrival { excluded: vec!["a".to_owned(), "b".to_owned()], ..guest.clone() }),
+            ""
+        );
         let mut full = model();
         full.nodes.get_mut("b").unwrap().free_space.insert("local".to_owned(), 1);
         assert_eq!(node(full, guest), "a");
