@@ -109,13 +109,13 @@ Admin Auditor DatastoreAdmin DatastoreUser:
 Admin DatastoreAdmin:
     guest.Catalog DownloadImage
     guest.Storage AllocateVolume
-    guest.Archive GetArchiveConfig PruneArchives
+    guest.Archive GetArchiveConfig PruneArchives CheckBackups
     guest.Content UpdateContent
     guest.StorageConfig UpdateStorage RemoveStorage
     guest.Content UploadContent DeleteContent
 Admin:
     system.System GetReport
-    guest.Backup Backup Restore CloneGuest MoveDisk
+    guest.Backup Backup Restore RestoreDisk CloneGuest MoveDisk
     guest.BackupJob RunBackupJob
     guest.Container CloneContainer RestoreContainer
     cluster.Evacuation PlanEvacuation EvacuateNode

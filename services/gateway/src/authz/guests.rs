@@ -7,6 +7,7 @@ use quorate_formats::{
         VmGuestAgentFileSystemMgmt, VmGuestAgentFileWrite, VmGuestAgentUnrestricted, VmMigrate, VmPowerMgmt,
     },
     guest::{VmConfig, container::ROOTFS, network, references, volume},
+    jobs::COPY_TO,
     syntax::property,
 };
 use quorate_proto::{cluster::v1::EvacuationOptions, guest::v1 as api, migration::v1::MigrateRequest};
@@ -283,6 +284,16 @@ pub(super) fn restore_vm(request: api::RestoreRequest, required: &mut Requiremen
     }
 }
 
+pub(super) fn restore_disk(request: api::RestoreDiskRequest, required: &mut Requirements) {
+    required.guest(request.vmid, &[VmConfigDisk]);
+    volumes::archive(&request.archive, required);
+    // Otherwise guestd checks the original storage, as only it reads the archive.
+    if !request.storage.is_empty() {
+        required.allocate_space(&request.storage);
+    }
+    required.mark_store_growth();
+}
+
 pub(super) fn restore_container(request: api::RestoreContainerRequest, required: &mut Requirements) {
     let new = Subject { vmid: request.vmid, kind: GuestKind::Container, pool: &request.pool };
     let new = restore(new, &request.archive, &request.storage, request.force, required);
@@ -324,7 +335,14 @@ pub(super) fn run_backup_job(request: api::RunBackupJobRequest, required: &mut R
     if request.all || (request.vmids.is_empty() && request.pool.is_empty()) {
         required.node_guests(required.node.clone(), &request.exclude, &[VmBackup]);
     }
+    copy_targets(&request.overrides).for_each(|storage| required.allocate_space(storage));
     backup_target(&request.options.unwrap_or_default(), required);
+}
+
+/// The second storages that these settings name.
+fn copy_targets(entries: &[api::ConfigEntry]) -> impl Iterator<Item = &str> {
+    let named = entries.iter().filter(|entry| entry.key == COPY_TO).map(|entry| entry.value.trim());
+    named.filter(|name| !name.is_empty())
 }
 
 /// A job writes to its storage and prunes it without a further check.
@@ -337,6 +355,7 @@ pub(super) fn set_backup_job(request: api::SetBackupJobRequest, required: &mut R
         // An existing job may write to any storage.
         storages.push(if request.add { DEFAULT_STORAGE } else { "*" });
     }
+    storages.extend(copy_targets(&request.entries));
     storages.into_iter().for_each(|storage| required.on(storage_path(storage), &[DatastoreAllocate]));
 }
 

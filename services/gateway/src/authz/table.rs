@@ -3,9 +3,9 @@
 use std::{collections::HashMap, sync::LazyLock};
 
 use quorate_formats::access::Privilege::{
-    DatastoreAllocateTemplate, DatastoreAudit, MappingAudit, MappingModify, MappingUse, SysAccessNetwork,
-    SysAudit, SysConsole, SysModify, SysPowerMgmt, SysSyslog, VmAllocate, VmAudit, VmBackup,
-    VmConfigCloudinit, VmConfigDisk, VmConsole, VmMigrate, VmPowerMgmt, VmReplicate, VmSnapshot,
+    DatastoreAllocate, DatastoreAllocateTemplate, DatastoreAudit, MappingAudit, MappingModify, MappingUse,
+    SysAccessNetwork, SysAudit, SysConsole, SysModify, SysPowerMgmt, SysSyslog, VmAllocate, VmAudit,
+    VmBackup, VmConfigCloudinit, VmConfigDisk, VmConsole, VmMigrate, VmPowerMgmt, VmReplicate, VmSnapshot,
     VmSnapshotRollback,
 };
 use quorate_formats::paths::STORAGE_CFG;
@@ -293,6 +293,8 @@ fn guest_services(table: &mut Table) {
                          `Datastore.AllocateSpace`; `SDN.Use`";
     const RESTORE: &str = "`VM.Allocate` on the new guest or its pool, or `VM.Backup` to replace a guest with its own \
                            archive; [the archive's](security.md#volumes); `Datastore.AllocateSpace`";
+    const RESTORE_DISK: &str =
+        "`VM.Config.Disk` on the guest; [the archive's](security.md#volumes); `Datastore.AllocateSpace`";
     const BACKUP: &str =
         "`VM.Backup` on each guest; `Datastore.AllocateSpace`; `Datastore.Allocate` for `prune_backups`";
     const SET_JOB: &str = "`Sys.Modify` on `/`; `Datastore.Allocate` on the storage";
@@ -346,6 +348,7 @@ fn guest_services(table: &mut Table) {
     service(table, "quorate.guest.v1.BackupService")
         .add("Backup", by_request(Manage, BACKUP, guests::backup))
         .add("Restore", by_request(Manage, RESTORE, guests::restore_vm))
+        .add("RestoreDisk", by_request(Manage, RESTORE_DISK, guests::restore_disk))
         .add("CloneGuest", by_request(Manage, CLONE, guests::clone_vm))
         .add("ImportDisk", only(Root))
         .add("MoveDisk", by_request(Manage, DISK, guests::move_disk))
@@ -353,6 +356,7 @@ fn guest_services(table: &mut Table) {
         .add("ListArchives", storage(Read, USE_STORAGE).with_filter(VOLUMES, filters::archives));
     service(table, "quorate.guest.v1.ArchiveService")
         .add("DumpGuest RestoreStream", only(Root))
+        .add("CheckBackups", storage(Manage, &[DatastoreAllocate]))
         .add("GetArchiveConfig", by_request(Manage, ARCHIVES, volumes::archive_config))
         .add(
             "PlanPrune",

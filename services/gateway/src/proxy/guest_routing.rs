@@ -103,7 +103,10 @@ fn targets_existing_guest(service: &str, method: &str) -> bool {
             matches!(method, "RunReplicationJob" | "GetReplicationLog" | "VerifyReplica")
         }
         "quorate.guest.v1.BackupService" => {
-            matches!(method, "Backup" | "CloneGuest" | "ImportDisk" | "MoveDisk" | "CancelTask")
+            matches!(
+                method,
+                "Backup" | "CloneGuest" | "ImportDisk" | "RestoreDisk" | "MoveDisk" | "CancelTask"
+            )
         }
         _ => false,
     }

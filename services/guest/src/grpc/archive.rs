@@ -132,6 +132,15 @@ impl ArchiveService for Service {
         Ok(Response::new(api::GetArchiveConfigResponse { text }))
     }
 
+    type CheckBackupsStream = ResponseStream<api::CheckBackupsResponse>;
+
+    async fn check_backups(
+        &self,
+        _: Request<api::CheckBackupsRequest>,
+    ) -> Result<Response<Self::CheckBackupsStream>, Status> {
+        Err(Status::unimplemented("CheckBackups"))
+    }
+
     async fn plan_prune(
         &self,
         request: Request<api::PlanPruneRequest>,

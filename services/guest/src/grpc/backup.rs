@@ -56,6 +56,15 @@ impl BackupService for Service {
         }))
     }
 
+    type RestoreDiskStream = ResponseStream<api::RestoreDiskResponse>;
+
+    async fn restore_disk(
+        &self,
+        _: Request<api::RestoreDiskRequest>,
+    ) -> Result<Response<Self::RestoreDiskStream>, Status> {
+        Err(Status::unimplemented("RestoreDisk"))
+    }
+
     type CloneGuestStream = ResponseStream<api::CloneGuestResponse>;
 
     async fn clone_guest(

@@ -60,7 +60,7 @@ pub static ALL: &[StateFile] = &[
         jobs::record::DIRECTORY,
         Daemon,
         Skipped,
-        "state of the backup jobs; in `priv/quorate/jobs/created`, when each VMID was last given to a new guest",
+        "state of the backup jobs and checks; in `priv/quorate/jobs/created`, when each VMID was last given to a new guest",
     ),
     // An old record would update and reboot nodes.
     file("priv/quorate/update.json", Daemon, Skipped, "state of the rolling update"),

@@ -48,6 +48,7 @@ pub struct Storage {
 /// is shared are facts about the hosts.
 pub const SESSION_KEYS: &[&str] = &[
     "bwlimit",
+    "check-schedule",
     "comment",
     "content",
     "disable",

@@ -39,6 +39,8 @@ use crate::{
 
 /// The keys that select the recipients of a backup's result.
 pub const NOTIFICATION_KEYS: [&str; 3] = ["mailto", "mailnotification", "notification-mode"];
+/// The key of the storage that gets a copy of each backup.
+pub const COPY_TO: &str = "copy-to";
 /// A node's defaults for its backups, below its root.
 pub const DEFAULTS_FILE: &str = "etc/vzdump.conf";
 /// The config store's level from which every node knows snapshot jobs.
@@ -303,6 +305,9 @@ impl BackupOptions {
         let text = |key| section.get(key).unwrap_or_default().to_owned();
         if section.get("storage").is_some() && section.get("dumpdir").is_some() {
             return Err("'storage' and 'dumpdir' exclude each other".to_owned());
+        }
+        if section.get(COPY_TO).is_some_and(|second| section.get("storage").is_none_or(|it| it == second)) {
+            return Err(format!("'{COPY_TO}' needs a 'storage', and must differ from it"));
         }
         let prune_backups = match (section.get("prune-backups"), section.get("maxfiles")) {
             _ if !section.flag("remove", true) => retention::KEEP_ALL.to_owned(),

@@ -5,7 +5,7 @@ use super::schema::{
     Values::{Any, Boolean, Decimal, False, Form, Integer, OneOf, Other, Range, True},
     ignored, implemented, lenient, options, rejected, strict,
 };
-use crate::storage::{block_bytes, is_lvm_name};
+use crate::storage::{block_bytes, is_lvm_name, restic};
 
 /// `storage.cfg`. A storage of a rejected type is offline.
 pub static STORAGE: SectionSchema = SectionSchema {
@@ -92,6 +92,11 @@ pub static STORAGE: SectionSchema = SectionSchema {
             "save-config",
             Boolean,
             "restic: 0 keeps backups from saving the config store with its secrets; not a key of Proxmox VE",
+        ),
+        implemented(
+            "check-schedule",
+            Form("a calendar event, or never", |text| restic::parse_check_schedule(text).is_ok()),
+            "restic: when all backups are read back; the default is monthly; not a key of Proxmox VE",
         ),
         implemented(
             "vgname thinpool",

@@ -91,6 +91,11 @@ pub static JOBS: SectionSchema = SectionSchema {
             POOL,
             NODE,
             implemented("storage", Any, "the storage for the archives"),
+            implemented(
+                "copy-to",
+                Any,
+                "a second restic storage that gets a copy of each backup; not a key of Proxmox VE",
+            ),
             implemented("dumpdir", Prefix("/"), "the directory for the archives"),
             implemented("mode", OneOf("snapshot suspend stop"), "as in vzdump"),
             implemented("compress", OneOf("0 1 gzip lzo zstd"), "as in vzdump; the default is zstd"),

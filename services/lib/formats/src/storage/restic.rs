@@ -3,7 +3,10 @@
 //! Only three forms of restic's repository syntax are accepted. The others, such as `sftp:` and `rclone:`, run programs.
 
 use super::Storage;
-use crate::settings::excerpt;
+use crate::{
+    jobs::calendar::{CalendarError, CalendarEvent},
+    settings::excerpt,
+};
 
 /// The setting with the password of a REST server's user, or with the secret key for S3.
 pub const ACCESS_SECRET: &str = "access-secret";
@@ -97,7 +100,19 @@ pub fn secret_value(content: &[u8]) -> Option<&str> {
     line.strip_prefix("password=").filter(|value| !value.is_empty())
 }
 
+/// Parses a `check-schedule`; `None` for `never`.
+pub(crate) fn parse_check_schedule(text: &str) -> Result<Option<CalendarEvent>, CalendarError> {
+    (text != "never").then(|| text.parse()).transpose()
+}
+
 impl Storage {
+    /// When the backups on a `restic` storage are read back; `None` if never. An invalid value, which is a finding, counts as absent.
+    #[must_use]
+    pub fn check_schedule(&self) -> Option<CalendarEvent> {
+        let own = self.settings.get("check-schedule").and_then(|text| parse_check_schedule(text).ok());
+        own.unwrap_or_else(|| "monthly".parse().ok())
+    }
+
     /// The `repository` of a `restic` storage.
     ///
     /// # Errors

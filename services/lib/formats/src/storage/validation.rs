@@ -33,7 +33,9 @@ fn keys(kind: StorageKind) -> Option<(&'static str, &'static str)> {
         StorageKind::LvmThin => ("vgname thinpool", "min-free"),
         StorageKind::ZfsPool => ("pool", "sparse blocksize mountpoint min-free"),
         StorageKind::Rbd => ("", "pool namespace data-pool monhost username krbd"),
-        StorageKind::Restic => ("repository", "shared is_mountpoint username prune-backups save-config"),
+        StorageKind::Restic => {
+            ("repository", "shared is_mountpoint username prune-backups check-schedule save-config")
+        }
         StorageKind::Unknown => return None,
     })
 }
