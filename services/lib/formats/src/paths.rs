@@ -39,7 +39,9 @@ pub const CERTIFICATE_RENEWAL: &str = "priv/quorate/certificate-renewal";
 /// The directory with one empty file per restored or dismissed conflict copy. It is replicated, so one command settles the copies
 /// of all nodes that lost the same changes.
 pub const RESOLVED_CONFLICTS: &str = "priv/quorate/conflicts";
-/// The saved config store from which `pvecm recover` has restored the configuration.
+/// A random text that distinguishes the saved copies of this config store from those of another.
+pub const BACKUP_ID: &str = "priv/quorate/backup-id";
+/// The lost cluster whose configuration `pvecm recover` has restored.
 pub const RECOVERY: &str = "priv/quorate/recovery.json";
 /// The directory of the guest leases.
 pub const LEASES: &str = "priv/lease";

@@ -64,8 +64,10 @@ pub static ALL: &[StateFile] = &[
     ),
     // An old record would update and reboot nodes.
     file("priv/quorate/update.json", Daemon, Skipped, "state of the rolling update"),
+    // With the ID of a lost cluster, its successor would prune the saved config stores of that cluster.
+    file(paths::BACKUP_ID, Daemon, Skipped, "the ID under which backups save this config store"),
     // An old record would make a recovery skip the configuration.
-    file(paths::RECOVERY, User, Skipped, "which saved config store `pvecm recover` has restored"),
+    file(paths::RECOVERY, User, Skipped, "the lost cluster whose configuration `pvecm recover` has restored"),
     file(paths::HA_MANAGER_STATUS, Daemon, Skipped, "state of the HA manager"),
     file("ha/crm_commands", Daemon, Skipped, "queued commands for the HA manager"),
     file("ha/disarm", User, Skipped, "the request to disarm HA"),

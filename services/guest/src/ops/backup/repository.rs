@@ -16,11 +16,6 @@ pub(super) const GUEST: &str = "guest";
 /// The label of a backup whose place or policy `vzdump.conf` has selected. It has the role of an archive's `DEFAULTS_LINE`.
 pub(super) const BY_DEFAULTS: &str = "by-defaults";
 
-/// The identity of the guest that a record describes: the time of its creation or else of its first backup, in milliseconds.
-fn identity(record: &Creation) -> Option<u64> {
-    Some(record.incarnation()).filter(|time| *time != 0).or(record.first_backup.map(|seconds| seconds * 1000))
-}
-
 /// The repository for a new backup. A guest without a recorded creation gets its identity now.
 pub(super) async fn for_backup(
     guests: &Guests,
@@ -28,7 +23,7 @@ pub(super) async fn for_backup(
     vmid: Vmid,
     now: u64,
 ) -> Result<String, Error> {
-    let identity = match identity(&creation::read(guests, vmid).await?) {
+    let identity = match creation::read(guests, vmid).await?.identity() {
         Some(identity) => identity,
         None => creation::first_backup(guests, vmid, now).await? * 1000,
     };
@@ -38,7 +33,7 @@ pub(super) async fn for_backup(
 /// Whether a backup is of the guest that a record describes.
 pub(super) fn is_of(record: &Creation, stored: &Stored) -> bool {
     let Name { kind, vmid, .. } = stored.name;
-    identity(record).is_some_and(|identity| repository_name(kind, vmid, identity) == stored.repository())
+    record.identity().is_some_and(|identity| repository_name(kind, vmid, identity) == stored.repository())
 }
 
 /// Whether a restore of this backup continues the latest guest that has had `vmid`.

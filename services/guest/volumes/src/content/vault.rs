@@ -11,6 +11,7 @@ use quorate_backup::{
     Backup, ErrorKind, Event, Operation, Place, Secret, Target, Worker,
     operation::{Connect, Forget, List, Relabel},
 };
+pub use quorate_formats::storage::restic::repository_name;
 use quorate_formats::{
     content::{FileId, FileType},
     storage::{StorageKind, restic},
@@ -43,23 +44,13 @@ pub struct Stored {
     pub backup: Backup,
 }
 
-/// The start of the names of all repositories of a VMID.
-fn prefix(kind: GuestKind, vmid: Vmid) -> String {
-    format!("{}-{vmid}-", if kind == GuestKind::Vm { "qemu" } else { "lxc" })
-}
-
-/// The name of a guest's repository. `identity` distinguishes the guests that have had this VMID.
-pub fn repository_name(kind: GuestKind, vmid: Vmid, identity: u64) -> String {
-    format!("{}{identity}", prefix(kind, vmid))
-}
-
 impl Stored {
     fn of(backup: Backup) -> Option<Self> {
         let name: Name = backup.labels.get(NAME)?.parse().ok()?;
         backup
             .reference
             .repository
-            .starts_with(&prefix(name.kind, name.vmid))
+            .starts_with(&restic::repository_prefix(name.kind, name.vmid))
             .then_some(Self { name, backup })
     }
 
@@ -152,7 +143,7 @@ impl Vault {
 
     /// The backups of one VMID or of all, sorted by repository and time, and the faults that may hide others.
     pub async fn survey(&self, only: Option<(GuestKind, Vmid)>) -> Result<(Vec<Stored>, Vec<String>), Error> {
-        let prefix = only.map(|(kind, vmid)| prefix(kind, vmid)).unwrap_or_default();
+        let prefix = only.map(|(kind, vmid)| restic::repository_prefix(kind, vmid)).unwrap_or_default();
         let listing = match self.request(List { prefix }).await? {
             // A directory that is not shared is initialized by the first backup on each node.
             Err(error) if error.kind == ErrorKind::NotFound => return Ok(Default::default()),

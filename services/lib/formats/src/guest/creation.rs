@@ -55,6 +55,13 @@ impl Creation {
     pub fn incarnation(&self) -> u64 {
         self.time.saturating_mul(1000).saturating_add(self.millis.unwrap_or(0).into())
     }
+
+    /// The identity of its guest: the time of its creation or else of its first backup, in milliseconds.
+    #[must_use]
+    pub fn identity(&self) -> Option<u64> {
+        let first_backup = self.first_backup.map(|seconds| seconds.saturating_mul(1000));
+        Some(self.incarnation()).filter(|time| *time != 0).or(first_backup)
+    }
 }
 
 /// The path of a VMID's record.

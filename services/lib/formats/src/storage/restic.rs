@@ -1,6 +1,8 @@
-//! The settings of a `restic` storage: the place of its repositories, and the files of its secrets.
+//! The settings of a `restic` storage: the place and the names of its repositories, and the files of its secrets.
 //!
 //! Only three forms of restic's repository syntax are accepted. The others, such as `sftp:` and `rclone:`, run programs.
+
+use quorate_types::{GuestKind, Vmid};
 
 use super::Storage;
 use crate::{
@@ -79,6 +81,18 @@ impl<'a> Place<'a> {
             Self::Rest(server) | Self::S3(server) => Some(server),
         }
     }
+}
+
+/// The start of the names of all repositories of a VMID.
+#[must_use]
+pub fn repository_prefix(kind: GuestKind, vmid: Vmid) -> String {
+    format!("{}-{vmid}-", if kind == GuestKind::Vm { "qemu" } else { "lxc" })
+}
+
+/// The name of a guest's repository. `identity` distinguishes the guests that have had this VMID.
+#[must_use]
+pub fn repository_name(kind: GuestKind, vmid: Vmid, identity: u64) -> String {
+    format!("{}{identity}", repository_prefix(kind, vmid))
 }
 
 /// The file in the config store with the password of the repositories, as `password=VALUE`.
