@@ -30,6 +30,30 @@ async fn shows(node: &Node, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs six VMs at once"]
+async fn long_a_drain_migrates_as_many_guests_at_once_as_max_workers_allows() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(2).await;
+    let (node, vmids) = (lab.node(1), ["100", "101", "102", "103"]);
+    for vmid in vmids {
+        create(node, vmid, &[]).await;
+        done(node, &["start", vmid]).await;
+    }
+    // At this rate, no migration ends during the test.
+    cli::put(node, "datacenter.cfg", "max_workers: 3\nbwlimit: migration=1\n").await;
+    pvecm(node, "maintenance enable hp1 --no-wait").await;
+    let migrating = wait::until("three guests migrate", async || {
+        let listed = done(node, &["migrations"]).await;
+        let count = vmids.iter().filter(|vmid| listed.split_whitespace().any(|word| word == **vmid)).count();
+        if count >= 3 { Ok(count) } else { Err(listed) }
+    })
+    .await;
+    assert_eq!(migrating, 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
     if !has_qemu() {
         return;

@@ -18,6 +18,21 @@ pub struct Containers {
     pub(crate) storages: Arc<Storages>,
     pub(crate) volumes: Arc<Volumes>,
     running: Mutex<BTreeMap<Vmid, Arc<Container>>>,
+    /// The CPUs of the containers that are being started.
+    starting: Mutex<BTreeMap<Vmid, Vec<usize>>>,
+}
+
+/// The CPUs of a container that is being started. Other starts count them as taken until this is dropped.
+pub(crate) struct ReservedCpus<'a> {
+    containers: &'a Containers,
+    vmid: Vmid,
+    pub(crate) cpus: Vec<usize>,
+}
+
+impl Drop for ReservedCpus<'_> {
+    fn drop(&mut self) {
+        self.containers.starting.lock().remove(&self.vmid);
+    }
 }
 
 impl Containers {
@@ -30,6 +45,7 @@ impl Containers {
             storages,
             volumes,
             running: Mutex::default(),
+            starting: Mutex::default(),
         }
     }
 
@@ -43,10 +59,19 @@ impl Containers {
         self.running.lock().values().cloned().collect()
     }
 
-    /// The CPUs that the other containers are bound to, once for each of them.
-    pub(crate) fn taken_cpus(&self, except: Vmid) -> Vec<usize> {
-        let others = self.all().into_iter().filter(|other| other.vmid != except);
-        others.flat_map(|other| other.run_state.lock().cpus.clone()).collect()
+    /// Reserves the CPUs that `choose` selects. It gets those of the other containers, once for each of them.
+    pub(crate) fn reserve_cpus(
+        &self,
+        vmid: Vmid,
+        choose: impl FnOnce(&[usize]) -> Vec<usize>,
+    ) -> ReservedCpus<'_> {
+        let mut starting = self.starting.lock();
+        let others = self.all().into_iter().filter(|other| other.vmid != vmid);
+        let mut taken: Vec<usize> = others.flat_map(|other| other.run_state.lock().cpus.clone()).collect();
+        taken.extend(starting.values().flatten());
+        let cpus = choose(&taken);
+        starting.insert(vmid, cpus.clone());
+        ReservedCpus { containers: self, vmid, cpus }
     }
 
     /// Adds a container to the running ones.

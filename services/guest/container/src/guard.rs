@@ -51,6 +51,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Multiple mount protection watches a volume for longer than this before it rejects a mount.
 pub(crate) const MMP_WAIT: Duration = Duration::from_secs(10);
+/// Its sequence number for a volume that is not in use.
+pub(crate) const MMP_CLEAN: u32 = 0xff4d_4d50;
 /// The offset of ext4's superblock.
 const SUPERBLOCK: u64 = 1024;
 /// The bit of multiple mount protection in its `s_feature_incompat`.
@@ -225,16 +227,19 @@ pub(crate) async fn mounted_elsewhere(storages: &Storages, run_state: &RunState)
     None
 }
 
-/// Source: `Documentation/filesystems/ext4/{super,mmp}.rst` of Linux.
+/// Whether multiple mount protection marks an image as in use.
 pub(crate) fn has_mount_mark(image: &Path) -> std::io::Result<bool> {
-    const MMP_MAGIC: u32 = 0x004d_4d50;
-    const MMP_CLEAN: u32 = 0xff4d_4d50;
+    Ok(mount_mark(&fs::File::open(image)?)?.is_some())
+}
 
-    let file = fs::File::open(image)?;
-    let word = |offset: u64| read_word(&file, offset);
+/// The offset of that mark. Source: `Documentation/filesystems/ext4/{super,mmp}.rst` of Linux.
+pub(crate) fn mount_mark(file: &fs::File) -> std::io::Result<Option<u64>> {
+    const MMP_MAGIC: u32 = 0x004d_4d50;
+
+    let word = |offset: u64| read_word(file, offset);
     let block_size = 1024_u64 << word(SUPERBLOCK + 0x18)?.min(6);
     let block = u64::from(word(SUPERBLOCK + 0x168)?) * block_size;
-    Ok(word(block)? == MMP_MAGIC && word(block + 4)? != MMP_CLEAN)
+    Ok((word(block)? == MMP_MAGIC && word(block + 4)? != MMP_CLEAN).then_some(block))
 }
 
 #[cfg(test)]

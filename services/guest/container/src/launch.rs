@@ -79,7 +79,7 @@ pub async fn plan(
         directory: containers.storages.node.guest_run_dir(vmid),
         has_cgroup1,
         cgroup: None,
-        cpus: container::choose_cpus(config, &available_cpus(has_cgroup1), &containers.taken_cpus(vmid)),
+        cpus: container::choose_cpus(config, &available_cpus(has_cgroup1), &[]),
         mtus: network::check(vmid, config).await?,
         has_network_files: false,
         devices: devices::find(vmid, config, &stage::directory(&containers.storages.node))?,
@@ -145,6 +145,9 @@ pub async fn launch<F: Future<Output = Result<(), Error>>>(
     let risk = risks.first().filter(|_| guard_epoch.is_some()).cloned();
     let is_at_risk = risk.is_some();
     admit(risk).await?;
+    let available = available_cpus(host.has_cgroup1);
+    let reserved = containers.reserve_cpus(vmid, |taken| container::choose_cpus(config, &available, taken));
+    host.cpus.clone_from(&reserved.cpus);
     let exclusive = located.iter().filter(|one| one.is_exclusive());
     let run_state = RunState {
         started: now(),

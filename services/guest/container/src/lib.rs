@@ -12,6 +12,7 @@
 //! | `launch.rs`, `stop.rs` | starting LXC and reattaching to it; shutdown and stop |
 //! | `stage.rs`, `staging.rs`, `loop_device.rs` | the private mount namespace; abandoning it; images as block devices |
 //! | `image_lock.rs`, `late_writes.rs` | the lock of a mounted image; the volumes that a takeover could damage |
+//! | `stale_mark.rs` | mounting a local volume at once after a power loss |
 //! | `limits.rs` | changing the limits of a running container |
 //! | `users.rs` | the IDs of an unprivileged container, and its path to the stage |
 //! | `root_fs.rs` | confined access to a container's files |
@@ -43,6 +44,7 @@ mod network;
 pub mod root_fs;
 pub mod stage;
 mod staging;
+mod stale_mark;
 mod stop;
 mod suspension;
 mod users;

@@ -54,7 +54,8 @@ pub async fn set(
         .map_err(|_| "an earlier release started it; run 'pct reboot'".to_owned())?;
     let (has_cgroup1, own) = (has_cgroup1(), container.run_state.lock().cpus.clone());
     let available = available_cpus(has_cgroup1);
-    let chosen = choose_cpus(next, &available, &containers.taken_cpus(container.vmid));
+    let chosen =
+        containers.reserve_cpus(container.vmid, |taken| choose_cpus(next, &available, taken)).cpus.clone();
     let cpus = if key == "cores" && chosen.len() != own.len() { chosen } else { own };
     let mut contents = Vec::new();
     for limit in limits::of(next, has_cgroup1, &cpus).iter().filter(|limit| limit.keys.contains(&key)) {

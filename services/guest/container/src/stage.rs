@@ -43,6 +43,7 @@ use crate::{
     mount_guard::MountGuard,
     root_fs::Directory,
     staging::Staging,
+    stale_mark,
     volumes::volume_failed,
 };
 
@@ -187,6 +188,7 @@ pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     work: impl FnOnce(&Stage) -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
     let mounts = located.iter().map(|one| one.mount.clone()).collect();
+    let local = stale_mark::local_volumes(&storages.storage_config().await.map_err(Error::from)?, located);
     let (stage, located) =
         (Stage { vmid, directory: directory(&storages.node), ids, mounts }, located.to_vec());
     let (runtime, span) = (tokio::runtime::Handle::current(), tracing::Span::current());
@@ -194,7 +196,8 @@ pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     let (done, result) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("mounts-{vmid}")).spawn(move || {
         let _entered = (runtime.enter(), span.enter());
-        let mounted = stage.mount_all(&located, &lockings, &staging, guard.as_deref()).and(staging.finish());
+        let mounted =
+            stage.mount_all(&located, &local, &lockings, &staging, guard.as_deref()).and(staging.finish());
         drop(guard);
         let _ = done.send(mounted.map_err(E::from).and_then(|()| work(&stage)));
     });
@@ -252,23 +255,31 @@ impl Stage {
         Directory::open(&path, &self.ids).map_err(Error::container(self.vmid, ROOTFS))
     }
 
+    /// `local` has the keys of the volumes that no other node can reach.
     fn mount_all(
         &self,
         located: &[Located],
+        local: &[String],
         lockings: &Lockings,
         staging: &Staging,
         guard: Option<&MountGuard>,
     ) -> Result<(), Error> {
         // Before the namespace exists: the kernel then keeps reporting each image under its path on the host.
         for one in located {
+            let is_local = local.contains(&one.mount.key);
             if !one.mount.is_of_host() && !one.is_subvolume() && !loop_device::is_device(&one.path) {
                 let failed = Error::container(self.vmid, &one.mount.key);
                 let image = loop_device::open_image(&one.path, one.mount.is_read_only).map_err(&failed)?;
                 if let Some(locking) = lockings.get(&one.mount.key).filter(|_| !image.is_read_only) {
                     locking.acquire(self.vmid, &one.mount.key, &image.file)?;
                 }
+                if is_local && !image.is_read_only {
+                    stale_mark::remove(&one.path);
+                }
                 let device = LoopDevice::attach(image).map_err(failed)?;
                 staging.update(|held| held.devices.insert(one.mount.key.clone(), device))?;
+            } else if is_local {
+                stale_mark::remove(&one.path);
             }
         }
         let namespace = self.create_namespace().map_err(Error::file(&self.directory))?;

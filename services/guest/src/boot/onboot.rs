@@ -24,7 +24,7 @@ use quorate_formats::{
 use quorate_proto::quorum::v1::QuorumStatus;
 use quorate_task::{ROOT, Spec};
 use quorate_types::Vmid;
-use tokio::time::sleep;
+use tokio::{sync::Mutex, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -35,7 +35,7 @@ use crate::{
         onboot::{Delayed, NODES_TIMEOUT},
     },
     ops::power::{
-        bulk::startup_of,
+        bulk::{datacenter, startup_of, together},
         start::{self, StartOptions},
     },
 };
@@ -136,7 +136,7 @@ async fn start_all(guests: &Arc<Guests>, health: &Health) {
         String::new()
     });
     resume.vmids.extend(waiting.lines().filter_map(|line| line.parse::<Vmid>().ok()));
-    let mut run = Run { guests, health, is_boot, resume, reported: BTreeSet::new() };
+    let mut run = Run { guests, health, is_boot, resume, workers: 1, reported: Mutex::default() };
     let (steps, delay) = loop {
         match run.plan().await {
             Ok(plan) => break plan,
@@ -178,8 +178,9 @@ async fn pause(delay: Duration) -> Result<(), tonic::Status> {
 
 /// The result of a guest's turn.
 enum Turn {
-    Started,
-    Skipped,
+    Started { then_wait: Duration },
+    Skipped(Vmid),
+    Cancelled,
     WaitsForStorage { has_order: bool },
 }
 
@@ -190,18 +191,21 @@ struct Run<'a> {
     is_boot: bool,
     /// The guests that start regardless of `onboot`.
     resume: Resume,
+    /// How many guests start at once.
+    workers: u32,
     /// The guests whose wait was logged.
-    reported: BTreeSet<Vmid>,
+    reported: Mutex<BTreeSet<Vmid>>,
 }
 
 impl Run<'_> {
     /// The guests to start, and the delay before the first.
-    async fn plan(&self) -> Result<(Vec<Step>, Duration), Error> {
+    async fn plan(&mut self) -> Result<(Vec<Step>, Duration), Error> {
         let (guests, mut selected) = (self.guests, Vec::new());
         if !self.is_boot && self.resume.vmids.is_empty() {
             return Ok(Default::default());
         }
         wait_for_quorum(guests).await;
+        self.workers = datacenter(guests).await?.parallel_starts();
         let maintenance =
             guestd_usage::maintenance(&guests.store).await?.nodes.remove(&guests.node).unwrap_or_default();
         for vmid in guests.own_vmids().await? {
@@ -234,28 +238,34 @@ impl Run<'_> {
     }
 
     /// Passes over the guests until none waits. Fails only if the task is cancelled.
-    async fn execute(&mut self, steps: &[Step], mut delay: Duration) -> Result<(), tonic::Status> {
+    async fn execute(&self, steps: &[Step], mut delay: Duration) -> Result<(), tonic::Status> {
         if !delay.is_zero() {
             quorate_task::log(format!("waiting {} s ({})", delay.as_secs(), node_options::ONBOOT_DELAY));
         }
         let (guests, mut order_deadline, mut recorded) = (self.guests, None, None);
         loop {
-            let (mut offline, mut is_complete) = (Offline::default(), true);
-            for step in steps {
-                if !guests.onboot.queue.contains(step.vmid) {
+            let (offline, mut is_complete) = (Mutex::new(Offline::default()), true);
+            for group in startup::groups(steps) {
+                let queued = group.iter().filter(|step| guests.onboot.queue.contains(step.vmid));
+                let turns: Vec<_> = queued.map(|step| self.take_turn(*step, &offline)).collect();
+                if turns.is_empty() {
                     continue;
                 }
                 pause(std::mem::take(&mut delay)).await?;
-                match self.take_turn(step.vmid, &mut offline).await {
-                    Ok(Turn::Started) => delay = step.then_wait,
-                    Ok(Turn::Skipped) => guests.onboot.queue.remove(step.vmid),
-                    Ok(Turn::WaitsForStorage { has_order }) => {
-                        let now = Instant::now();
-                        is_complete = !has_order || now >= *order_deadline.get_or_insert(now + ORDER_TIMEOUT);
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot read the guest's configuration; will retry");
-                        is_complete = false;
+                for turn in together(self.workers, turns).await {
+                    match turn {
+                        Ok(Turn::Started { then_wait }) => delay = delay.max(then_wait),
+                        Ok(Turn::Skipped(vmid)) => guests.onboot.queue.remove(vmid),
+                        Ok(Turn::Cancelled) => return Err(quorate_task::cancelled()),
+                        Ok(Turn::WaitsForStorage { has_order }) => {
+                            let now = Instant::now();
+                            is_complete &=
+                                !has_order || now >= *order_deadline.get_or_insert(now + ORDER_TIMEOUT);
+                        }
+                        Err(error) => {
+                            tracing::warn!(%error, "cannot read the guest's configuration; will retry");
+                            is_complete = false;
+                        }
                     }
                 }
                 if !is_complete {
@@ -275,23 +285,28 @@ impl Run<'_> {
     }
 
     /// A guest that fails to start is a warning of the task.
-    async fn take_turn(&mut self, vmid: Vmid, offline: &mut Offline) -> Result<Turn, Error> {
-        let guests = self.guests;
-        let Some(config) = self.config_if_wanted(vmid).await? else { return Ok(Turn::Skipped) };
+    async fn take_turn(&self, step: Step, offline: &Mutex<Offline>) -> Result<Turn, Error> {
+        let (guests, Step { vmid, then_wait, .. }) = (self.guests, step);
+        if quorate_task::cancellation().is_cancelled() {
+            return Ok(Turn::Cancelled);
+        }
+        let Some(config) = self.config_if_wanted(vmid).await? else { return Ok(Turn::Skipped(vmid)) };
         // A `pre-start` hook may mount the storage, so its guest gets one attempt before it waits.
-        let tries_hook = config.get("hookscript").is_some() && !self.reported.contains(&vmid);
-        let mut cause = if tries_hook { None } else { offline.check(guests, &config).await };
+        let tries_hook = config.get("hookscript").is_some() && !self.reported.lock().await.contains(&vmid);
+        let mut cause = if tries_hook { None } else { offline.lock().await.check(guests, &config).await };
         if !guests.onboot.queue.contains(vmid) {
-            return Ok(Turn::Skipped);
+            return Ok(Turn::Skipped(vmid));
         }
         if cause.is_none() {
             quorate_task::log(format!("starting guest {vmid}"));
-            let error = match start(guests, vmid).await {
-                Ok(true) => return Ok(Turn::Started),
-                Ok(false) | Err(Error::Registry(RegistryError::Running(_))) => return Ok(Turn::Skipped),
+            let error = match Box::pin(start(guests, vmid)).await {
+                Ok(true) => return Ok(Turn::Started { then_wait }),
+                Ok(false) | Err(Error::Registry(RegistryError::Running(_))) => {
+                    return Ok(Turn::Skipped(vmid));
+                }
                 Err(error) => chain(&error),
             };
-            cause = offline.check(guests, &config).await;
+            cause = offline.lock().await.check(guests, &config).await;
             if cause.is_none() {
                 tracing::error!(vmid = vmid.get(), error, "onboot start failed");
                 let failure = format!("failed to start at boot: {error}");
@@ -299,8 +314,8 @@ impl Run<'_> {
                 guests.cluster_log(Priority::Error, format!("guest {vmid} {failure}")).await;
             }
         }
-        let Some(cause) = cause else { return Ok(Turn::Skipped) };
-        if self.reported.insert(vmid) {
+        let Some(cause) = cause else { return Ok(Turn::Skipped(vmid)) };
+        if self.reported.lock().await.insert(vmid) {
             let delay = format!("starts when its storage is available: {}", cause.message());
             note_outage(guests, vmid, &format!("it {delay}"));
             let message = format!("guest {vmid} {delay}");

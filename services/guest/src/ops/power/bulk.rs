@@ -2,12 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, future::join_all, stream};
 use guestd_registry::task::ProgressSink;
 use quorate_daemon::{status, telemetry::chain};
-use quorate_formats::guest::{
-    VmConfig,
-    startup::{self, Startup},
+use quorate_formats::{
+    datacenter::DatacenterConfig,
+    guest::{
+        VmConfig,
+        startup::{self, Startup, Step},
+    },
+    paths::DATACENTER_CFG,
 };
 use quorate_proto::guest::v1::{StartAllRequest, StopAllRequest};
 use quorate_types::{Reason, Vmid};
@@ -29,6 +33,17 @@ pub(crate) fn startup_of(config: &VmConfig) -> Startup {
     Startup::parse(config.get("startup").unwrap_or_default()).unwrap_or_default()
 }
 
+/// Reads `datacenter.cfg`.
+pub(crate) async fn datacenter(guests: &Guests) -> Result<DatacenterConfig, Error> {
+    let file = guests.store.get(DATACENTER_CFG).await?;
+    Ok(file.map(|file| DatacenterConfig::parse(&file.text())).unwrap_or_default())
+}
+
+/// Runs up to `workers` starts at once, beginning with the first. None is abandoned, whatever the others return.
+pub(crate) async fn together<F: Future>(workers: u32, starts: Vec<F>) -> Vec<F::Output> {
+    stream::iter(starts).buffer_unordered(workers.max(1) as usize).collect().await
+}
+
 /// One run over many guests.
 pub(crate) struct Bulk {
     guests: Arc<Guests>,
@@ -43,23 +58,50 @@ impl Bulk {
         Self { guests, progress, cancelled, failed: Vec::new() }
     }
 
-    /// Starts the guests one after another.
+    /// Starts the guests, those of one `order` in parallel.
     pub(crate) async fn start(mut self, request: &StartAllRequest) -> Result<(), Error> {
         let is_wanted =
             |config: &VmConfig| !config.flag("template") && (request.force || config.flag("onboot"));
+        let options = datacenter(&self.guests).await?;
+        let mut workers =
+            if request.max_workers == 0 { options.parallel_starts() } else { request.max_workers };
+        // Concurrent starts count each other's memory, so the check could reject all of them although some fit.
+        if options.requires_failover_capacity() {
+            self.progress
+                .log("guests start one after another, because datacenter.cfg requires failover capacity");
+            workers = 1;
+        }
+        let steps = startup::plan(self.select(&request.vmids, false, is_wanted).await?);
         let mut delay = Duration::ZERO;
-        for step in startup::plan(self.select(&request.vmids, false, is_wanted).await?) {
-            self.cancelled.run_until_cancelled(tokio::time::sleep(delay)).await;
-            self.check_cancelled()?;
-            self.progress.log(format!("starting guest {}", step.vmid));
-            delay = Duration::ZERO;
-            match start::start(&self.guests, step.vmid, StartOptions::default()).await {
-                Ok(()) => delay = step.then_wait,
-                Err(Error::Registry(RegistryError::Running(_))) => {}
-                Err(error) => self.fail(step.vmid, &error),
+        for group in startup::groups(&steps) {
+            self.cancelled.run_until_cancelled(tokio::time::sleep(std::mem::take(&mut delay))).await;
+            let starts: Vec<_> = group.iter().map(|step| self.start_one(*step)).collect();
+            let outcomes = together(workers, starts).await;
+            for outcome in outcomes {
+                match outcome {
+                    Ok(then_wait) => delay = delay.max(then_wait),
+                    Err(vmid) => self.failed.push(vmid),
+                }
             }
+            self.check_cancelled()?;
         }
         self.finish("started")
+    }
+
+    /// Returns the delay that the guest asks for if it was started, or its VMID if it has failed.
+    async fn start_one(&self, Step { vmid, then_wait, .. }: Step) -> Result<Duration, Vmid> {
+        if self.cancelled.is_cancelled() {
+            return Ok(Duration::ZERO);
+        }
+        self.progress.log(format!("starting guest {vmid}"));
+        match Box::pin(start::start(&self.guests, vmid, StartOptions::default())).await {
+            Ok(()) => Ok(then_wait),
+            Err(Error::Registry(RegistryError::Running(_))) => Ok(Duration::ZERO),
+            Err(error) => {
+                self.log_failure(vmid, &error);
+                Err(vmid)
+            }
+        }
     }
 
     /// Shuts the guests down, those of one `order` in parallel.
@@ -127,8 +169,12 @@ impl Bulk {
         Ok(selected)
     }
 
-    fn fail(&mut self, vmid: Vmid, error: &Error) {
+    fn log_failure(&self, vmid: Vmid, error: &Error) {
         self.progress.log(format!("guest {vmid} failed: {}", chain(error)));
+    }
+
+    fn fail(&mut self, vmid: Vmid, error: &Error) {
+        self.log_failure(vmid, error);
         self.failed.push(vmid);
     }
 
@@ -146,7 +192,8 @@ impl Bulk {
         .into())
     }
 
-    fn finish(self, verb: &str) -> Result<(), Error> {
+    fn finish(mut self, verb: &str) -> Result<(), Error> {
+        self.failed.sort_unstable();
         if self.failed.is_empty() {
             return Ok(());
         }
