@@ -68,6 +68,40 @@ async fn an_archive_holds_the_unused_volumes_that_are_not_excluded() {
     tokio::join!(unused_disks(lab.node(1)), unused_container_volumes(lab.node(1)));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fragmented_disk_survives_each_compressor_which_gets_the_requested_threads() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::nodes(1).await;
+    let node = lab.node(1);
+    // Many small extents that are not aligned to clusters, then more data than all buffers on the way hold, and an odd end.
+    let fill = "for block in $(seq 3 37 1500); do
+            dd if=/dev/urandom of=host.raw bs=4k seek=$block count=$((block % 23 + 1)) conv=notrunc status=none
+        done
+        truncate -s 9M host.raw; head -c $((24 * 1024 * 1024 + 512)) /dev/urandom >>host.raw";
+    sh(node, fill).await;
+    sh(node, "qm create 100 --memory 16 --vga none --kvm 0 --virtio0 \"$QUORATE_ROOT/host.raw\"").await;
+    let (guestd, cores) = (node.pid("guestd").unwrap(), std::thread::available_parallelism().unwrap().get());
+    let has_pigz = attempt(node, "command -v pigz").await.ok;
+    for (options, expected) in [
+        ("", format!("zstd -q -c -T{}", (cores / 2).max(2).min(cores))),
+        ("--zstd 1", "zstd -q -c -T1".to_owned()),
+        (
+            "--compress gzip --pigz 2",
+            if has_pigz { format!("pigz -q -c -p{}", cores.min(2)) } else { "gzip -q -c".to_owned() },
+        ),
+    ] {
+        // The compressor cannot exit before the reader continues.
+        let script = format!(
+            "vzdump 100 --stdout {options} | {{ dd bs=1 count=1 status=none; ps -o args= --ppid {guestd} >children; cat; }} >archive
+            qmrestore - 101 --force <archive >/dev/null; cmp host.raw var/lib/vz/images/101/*.raw; cat children"
+        );
+        let children = sh(node, &script).await;
+        assert!(children.lines().any(|line| line == expected), "{options}: {children}");
+    }
+}
+
 async fn vm_streams(node: &Node) {
     // Larger than all buffers on the way.
     sh(node, "head -c 24M /dev/urandom >host.raw").await;

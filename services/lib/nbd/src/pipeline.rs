@@ -97,6 +97,12 @@ impl<S: Read + Write> Pipeline<S> {
         Ok(())
     }
 
+    /// Waits for all writes, and flushes them to stable storage.
+    pub fn flush(&mut self) -> Result<(), NbdError> {
+        self.await_writes(0)?;
+        self.nbd.flush()
+    }
+
     /// Waits for all writes, and returns the connection. No read may be in flight.
     pub fn finish(mut self) -> Result<Nbd<S>, NbdError> {
         assert!(self.reads.is_empty(), "a reply to a read would be taken for that of a later request");

@@ -1,14 +1,16 @@
-//! Compression through gzip, zstd and lzop. They run as child processes, so an untrusted archive cannot crash this daemon.
+//! Compression through gzip, pigz, zstd and lzop. They run as child processes, so an untrusted archive cannot crash this daemon.
 
 use std::{
     fs::File,
     io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write},
+    os::fd::AsFd,
     path::Path,
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     sync::{Arc, OnceLock},
 };
 
 use guest_core::archive::name::Compression;
+use nix::fcntl::{FcntlArg, fcntl};
 use quorate_storage::{content::Checksum, write_cache};
 
 use super::checksum::{self, Verifier};
@@ -25,6 +27,51 @@ pub enum Sink {
     File(File, Arc<OnceLock<String>>),
     /// The writing end of a pipe.
     Pipe(File),
+}
+
+/// How an archive is compressed.
+#[derive(Debug, Clone, Copy)]
+pub struct Method {
+    /// Its format.
+    pub compression: Compression,
+    /// The option `zstd`: the number of threads, or 0 for half of the cores.
+    pub zstd: u32,
+    /// The option `pigz`: the number of threads, 1 for half of the cores, or 0 for gzip itself.
+    pub pigz: u32,
+}
+
+impl From<Compression> for Method {
+    fn from(compression: Compression) -> Self {
+        Self { compression, zstd: 0, pigz: 0 }
+    }
+}
+
+impl Method {
+    /// Whether gzip does the work, although pigz is asked for.
+    pub fn lacks_pigz(self) -> bool {
+        self.compression == Compression::Gzip && self.pigz > 0 && !quorate_program::is_installed("pigz")
+    }
+
+    /// The compressor, and its option for the number of threads. More threads than `cores` would only take memory.
+    fn program(self, cores: u32) -> Option<(&'static str, Option<String>)> {
+        let threads = |wanted: u32, automatic: u32| {
+            let wanted = if wanted == automatic { (cores / 2).max(2) } else { wanted };
+            wanted.min(cores)
+        };
+        match self.compression {
+            Compression::Zstd => Some(("zstd", Some(format!("-T{}", threads(self.zstd, 0))))),
+            Compression::Gzip if self.pigz > 0 && !self.lacks_pigz() => {
+                Some(("pigz", Some(format!("-p{}", threads(self.pigz, 1)))))
+            }
+            other => Some((other.program()?, None)),
+        }
+    }
+}
+
+/// Lets the two ends of a pipe work for longer without waking each other.
+fn enlarge(pipe: &impl AsFd) {
+    // It also works with its default size.
+    let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(CHUNK_BYTES as i32));
 }
 
 /// A child process that is killed on drop.
@@ -99,25 +146,30 @@ impl Drop for Program {
 
 impl Compressor {
     /// Fails if the program cannot be started.
-    pub fn new(sink: Sink, compression: Compression) -> io::Result<Self> {
+    pub fn new(sink: Sink, method: impl Into<Method>) -> io::Result<Self> {
+        let method: Method = method.into();
         let (read_only, writable, receiver) = match sink {
             Sink::File(file, receiver) => (Some(write_cache::read_only(&file)?), file, Some(receiver)),
             Sink::Pipe(pipe) => (None, pipe, None),
         };
-        let receiver = receiver.filter(|_| compression == Compression::None);
+        let receiver = receiver.filter(|_| method.compression == Compression::None);
         let checksum = receiver.map(|receiver| (checksum::start(), receiver));
-        let program = match compression.program() {
-            Some(name) => Some((name, &["-q", "-c"][..])),
-            // Only a child process may have cached writes to such a file.
-            None => {
-                (read_only.is_some() && write_cache::flushes_on_close(&writable)?).then_some(("cat", &[][..]))
+        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
+        let compressor = method.program(cores);
+        let program: Option<(&'static str, Vec<&str>)> = match &compressor {
+            Some((name, threads)) => {
+                Some((*name, ["-q", "-c"].into_iter().chain(threads.as_deref()).collect()))
             }
+            // Only a child process may have cached writes to such a file.
+            None => (read_only.is_some() && write_cache::flushes_on_close(&writable)?)
+                .then_some(("cat", Vec::new())),
         };
         let out = match program {
             None => Output::Plain(BufWriter::with_capacity(CHUNK_BYTES, writable)),
             Some((name, arguments)) => {
-                let mut program = Program::start(name, arguments, Stdio::piped(), writable.into())?;
+                let mut program = Program::start(name, &arguments, Stdio::piped(), writable.into())?;
                 let stdin = program.child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
+                enlarge(&stdin);
                 Output::Piped(program, BufWriter::with_capacity(CHUNK_BYTES, stdin))
             }
         };
@@ -186,7 +238,10 @@ impl Decompressor {
     pub fn verifying(file: File, path: &Path) -> io::Result<Self> {
         Ok(match Self::new(file)? {
             Self::Plain(file, _) => Self::Plain(file, Verifier::of(path)?),
-            piped @ Self::Piped(_) => piped,
+            Self::Piped(pipe) => {
+                enlarge(pipe.out.get_ref());
+                Self::Piped(pipe)
+            }
         })
     }
 
@@ -232,6 +287,16 @@ impl Read for Decompressor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn zstd_takes_half_of_the_cores_by_default_and_never_more_than_all() {
+        for (zstd, cores, expected) in
+            [(0, 1, "-T1"), (0, 2, "-T2"), (0, 16, "-T8"), (1, 16, "-T1"), (99, 4, "-T4")]
+        {
+            let method = Method { zstd, ..Compression::Zstd.into() };
+            assert_eq!(method.program(cores), Some(("zstd", Some(expected.to_owned()))));
+        }
+    }
 
     #[test]
     fn compression_round_trips_and_truncation_is_detected() {

@@ -2,12 +2,12 @@
 
 use std::{io::Write, path::PathBuf};
 
-use guest_core::archive::{CLUSTER, Extent as VmaExtent, Header, name::Compression};
+use guest_core::archive::{CLUSTER, Extent as VmaExtent, Header};
 use guestd_qemu::fleecing::Export;
 use guestd_volumes::block::{nbd::Nbd, qemu_nbd::QemuNbd, reader::read_all};
 use quorate_formats::guest::volume::Format;
 
-use super::compression::{Compressor, Sink};
+use super::compression::{Compressor, Method, Sink};
 use crate::{CopyError, Throttle};
 
 /// Where a disk's bytes come from.
@@ -23,7 +23,7 @@ pub fn write_archive(
     header: &Header,
     sources: Vec<(String, Source)>,
     sink: Sink,
-    compression: Compression,
+    compression: impl Into<Method>,
     mut throttle: Throttle,
 ) -> Result<(), CopyError> {
     let total = header.devices.iter().map(|device| device.bytes).sum();

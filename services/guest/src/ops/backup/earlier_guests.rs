@@ -10,7 +10,7 @@ use quorate_formats::{
     guest::creation::Creation,
 };
 use quorate_proto::guest::v1::Content;
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use super::{archives::DUMP, repository, retention};
 use crate::{
@@ -39,14 +39,23 @@ async fn present_guest(guests: &Guests, vmid: Vmid) -> Result<Option<Creation>, 
     Ok(creation::read(guests, vmid).await.ok())
 }
 
-/// The backups on a `restic` storage that the caller may see, each with whether it is of an earlier guest.
+/// The backups on a `restic` storage that the caller may see, of one VMID or of all, each with whether it is of an earlier guest.
 pub(crate) async fn list_stored(
     guests: &Guests,
     access: Access,
     vault: &Vault,
+    only: Option<Vmid>,
 ) -> Result<Vec<(Stored, bool)>, Error> {
     let (mut records, mut found) = (BTreeMap::new(), Vec::new());
-    let (backups, sees_all) = (vault.list(None).await?, administers(guests, access, vault.name()).await?);
+    let backups = match only {
+        None => vault.list(None).await?,
+        Some(vmid) => {
+            let mut backups = vault.list(Some((GuestKind::Container, vmid))).await?;
+            backups.extend(vault.list(Some((GuestKind::Vm, vmid))).await?);
+            backups
+        }
+    };
+    let sees_all = administers(guests, access, vault.name()).await?;
     let vmids: BTreeSet<Vmid> = backups.iter().map(|stored| stored.name.vmid).collect();
     for vmid in vmids {
         records.insert(vmid, present_guest(guests, vmid).await?);
@@ -101,7 +110,7 @@ pub(crate) async fn list_content(
     if matches!(content, "" | "backup")
         && let Some(vault) = guests.storages.vault(storage).await?
     {
-        let mut backups = list_stored(guests, access, &vault).await?;
+        let mut backups = list_stored(guests, access, &vault, vmid).await?;
         backups.retain(|(stored, _)| vmid.is_none_or(|vmid| vmid == stored.name.vmid));
         let mut contents = Vec::new();
         for (stored, of_earlier_guest) in backups {

@@ -2,8 +2,11 @@
 
 use std::io;
 
-use guest_core::archive::defaults::{DESTINATION_KEYS, Defaults, EXCLUDE_PATH, JOB_KEYS};
-use guestd_backup::archive::tar::Exclusions;
+use guest_core::archive::{
+    defaults::{DESTINATION_KEYS, Defaults, EXCLUDE_PATH, JOB_KEYS},
+    name,
+};
+use guestd_backup::archive::{compression::Method, tar::Exclusions};
 use quorate_formats::{
     jobs::{BackupOptions, DEFAULTS_FILE, retention::KEEP_ALL},
     settings::{JOBS, Support, excerpt},
@@ -199,6 +202,17 @@ impl Plan {
         self.request.directory.is_empty().then(|| named.unwrap_or("local"))
     }
 
+    /// How an archive is compressed.
+    pub(super) fn method(&self) -> Method {
+        let compression = match self.request.compression() {
+            Compression::None => name::Compression::None,
+            Compression::Gzip => name::Compression::Gzip,
+            Compression::Zstd | Compression::Unspecified => name::Compression::Zstd,
+            Compression::Lzo => name::Compression::Lzo,
+        };
+        Method { compression, zstd: self.settings.number("zstd", 0), pigz: self.settings.number("pigz", 0) }
+    }
+
     pub(super) fn exclusions(&self) -> Exclusions {
         let paths = self.settings.entries().filter(|(key, _)| *key == EXCLUDE_PATH);
         let patterns = paths.map(|(_, path)| path.trim_end_matches('/').to_owned());
@@ -216,6 +230,12 @@ impl Plan {
             move |(key, value)| {
                 if is_compressed && key == "compress" && value != "zstd" {
                     return Some("'compress' is ignored: a restic storage always uses zstd".to_owned());
+                }
+                if is_compressed && matches!(key, "zstd" | "pigz") {
+                    return Some(format!("'{key}' is ignored: a restic storage chooses its own threads"));
+                }
+                if key == "pigz" && self.method().lacks_pigz() {
+                    return Some("'pigz' is ignored: the package pigz is not installed".to_owned());
                 }
                 let row = JOBS.keys.row(key, value).filter(|row| row.support == Support::Ignored)?;
                 Some(format!("'{key}' is ignored: {}", row.note))

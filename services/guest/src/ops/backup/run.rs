@@ -21,7 +21,11 @@ use engine_core::PartialFile;
 use guest_core::archive::{Name, name::Compression};
 use guestd_backup::{
     Throttle,
-    archive::{checksum, compression::Sink, tar::Exclusions},
+    archive::{
+        checksum,
+        compression::{Method, Sink},
+        tar::Exclusions,
+    },
     repository::{Link, Saving},
 };
 use guestd_registry::task::ProgressSink;
@@ -65,7 +69,7 @@ const NAME_ATTEMPTS: usize = 5;
 
 /// The receiver of a guest's data.
 pub(super) enum Receiver {
-    Archive(Held<Sink>, Compression),
+    Archive(Held<Sink>, Method),
     /// A repository on the named storage.
     Repository(String, Box<Saving>),
 }
@@ -144,7 +148,7 @@ impl Backup<'_> {
             return Box::pin(self.save(&vault)).await;
         }
         let destination = destination(guests, &self.job.plan).await?;
-        let compression = compression(request.compression());
+        let compression = self.job.plan.method().compression;
         let named = || Name { kind, vmid, begun: wall_clock(&jiff::ZonedDateTime::now()), compression };
         let Destination { place, directory, storage, .. } = &destination;
         let name = unused_name(place, directory, named, |name| format!("{}.log", name.stem())).await?;
@@ -224,7 +228,7 @@ impl Backup<'_> {
             Ok::<_, Error>(notes)
         };
         let notes = task.run(work).await?;
-        let Saved { backup, stored_bytes, disks } =
+        let Saved { backup, stored_bytes, disks, .. } =
             saved.get().expect("a successful write has stored its result");
         for disk in disks.iter().filter(|disk| disk.full_read.is_none()) {
             let read = disk.read_bytes as f64 / MIB;
@@ -332,7 +336,7 @@ impl Backup<'_> {
     }
 
     fn archive(&self, sink: Held<Sink>) -> Receiver {
-        Receiver::Archive(sink, compression(self.job.plan.request.compression()))
+        Receiver::Archive(sink, self.job.plan.method())
     }
 
     /// Writes the backup of the locked guest.
@@ -466,15 +470,6 @@ fn publish(part: &Path, path: &Path) -> Result<u64, Error> {
     fs::rename(part, path).map_err(Error::file(path))?;
     atomic_file::sync_parent(path).map_err(Error::file(path.parent().unwrap_or(path)))?;
     Ok(fs::metadata(path).map_err(Error::file(path))?.len())
-}
-
-fn compression(wanted: api::Compression) -> Compression {
-    match wanted {
-        api::Compression::None => Compression::None,
-        api::Compression::Gzip => Compression::Gzip,
-        api::Compression::Zstd | api::Compression::Unspecified => Compression::Zstd,
-        api::Compression::Lzo => Compression::Lzo,
-    }
 }
 
 async fn notes(template: &str, guests: &Guests, vmid: Vmid, config: &VmConfig) -> String {

@@ -16,13 +16,15 @@ use quorate_formats::guest::volume::Access;
 use quorate_storage::Image;
 
 use super::{
-    nbd::{Nbd, NbdError},
+    nbd::{NbdError, Pipeline},
     qemu_nbd::QemuNbd,
 };
 
 /// The unit in which zeroes are skipped: the smallest chunk of a thin pool.
 pub(super) const BLOCK: usize = 64 << 10;
 pub(super) static ZEROES: [u8; BLOCK] = [0; BLOCK];
+/// Adjacent data is collected up to this size before it is sent to an export.
+const BATCH_BYTES: usize = 1 << 20;
 
 /// A new volume.
 pub struct Target {
@@ -43,7 +45,39 @@ pub struct DiskWriter {
 
 enum Output {
     Device(File),
-    Export { disk: Nbd<UnixStream>, _server: QemuNbd },
+    Export { disk: Batches, _server: QemuNbd },
+}
+
+/// Joins adjacent writes to an export, and keeps several in flight. The page cache does the same for a device.
+struct Batches {
+    pipeline: Pipeline<UnixStream>,
+    /// The data that is not sent yet, and its offset.
+    data: Vec<u8>,
+    offset: u64,
+}
+
+impl Batches {
+    fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), NbdError> {
+        if offset != self.offset + self.data.len() as u64 || self.data.len() + data.len() > BATCH_BYTES {
+            self.send()?;
+            self.offset = offset;
+        }
+        self.data.extend_from_slice(data);
+        Ok(())
+    }
+
+    fn send(&mut self) -> Result<(), NbdError> {
+        if !self.data.is_empty() {
+            self.pipeline.start_write(self.offset, &self.data)?;
+            self.data.clear();
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), NbdError> {
+        self.send()?;
+        self.pipeline.flush()
+    }
 }
 
 impl DiskWriter {
@@ -53,12 +87,13 @@ impl DiskWriter {
             Output::Device(OpenOptions::new().write(true).open(&image.path).map_err(failed)?)
         } else {
             let (server, disk) = QemuNbd::open(&image.path, image.format, socket, true)?;
+            let disk = Batches { pipeline: disk.pipeline(), data: Vec::new(), offset: 0 };
             Output::Export { disk, _server: server }
         };
         Ok(Self { output, stale: 0..if is_zeroed { 0 } else { image.virtual_bytes } })
     }
 
-    /// Writes at any offset. Ascending offsets are the fastest.
+    /// Writes at any offset. Ascending offsets are the fastest. A failure may be returned only by a later call.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), NbdError> {
         for (offset, run) in data_runs(offset, data) {
             self.zero_until(offset)?;

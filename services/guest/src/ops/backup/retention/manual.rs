@@ -7,6 +7,7 @@ use guestd_volumes::{Vault, content::vault::Stored};
 use jiff::{civil::DateTime, tz::TimeZone};
 use quorate_proto::guest::v1::{GuestType, MarkedArchive, PruneMark, PruneOptions};
 use quorate_storage::content::is_protected;
+use quorate_types::Vmid;
 
 use super::{
     Identity, Since, delete, is_unmarked, own_archives, recorded_creation, repository, superfluous,
@@ -48,7 +49,8 @@ pub(crate) async fn prune(
                 || options.r#type() != GuestType::Unspecified && kind_of(options.r#type()) == name.kind)
     };
     if let Some(vault) = guests.storages.vault(&options.storage).await? {
-        let mut backups = earlier_guests::list_stored(guests, access, &vault).await?;
+        let only = Vmid::try_from(options.vmid).ok();
+        let mut backups = earlier_guests::list_stored(guests, access, &vault, only).await?;
         backups.retain(|(stored, _)| is_selected(&stored.name));
         let backups = Vec::from_iter(backups.into_iter().map(|(stored, _)| stored));
         return prune_repositories(&vault, &backups, &keep, is_dry_run).await;
