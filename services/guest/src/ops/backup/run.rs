@@ -26,6 +26,7 @@ use guestd_backup::{
         compression::{Method, Sink},
         tar::Exclusions,
     },
+    checks, config_store,
     repository::{Link, Saving},
 };
 use guestd_registry::task::ProgressSink;
@@ -34,13 +35,13 @@ use parking_lot::Mutex;
 use quorate_backup::operation::{Save, Saved};
 use quorate_client::Priority;
 use quorate_daemon::{atomic_file, clock::now};
-use quorate_formats::guest::VmConfig;
+use quorate_formats::{guest::VmConfig, jobs::COPY_TO};
 use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
 use quorate_types::{GuestKind, Reason, Vmid};
 
 use super::{
     archives::{Destination, NOTES_MAX, destination, existing_directory, open, policy},
-    container,
+    container, copy,
     hook::Hook,
     job::{Job, local_time},
     repository,
@@ -147,6 +148,9 @@ impl Backup<'_> {
         {
             return Box::pin(self.save(&vault)).await;
         }
+        if let Some((first, second)) = self.job.plan.storage().zip(self.job.plan.get(COPY_TO)) {
+            copy::check_storages(guests, [first, second]).await?;
+        }
         let destination = destination(guests, &self.job.plan).await?;
         let compression = self.job.plan.method().compression;
         let named = || Name { kind, vmid, begun: wall_clock(&jiff::ZonedDateTime::now()), compression };
@@ -228,7 +232,7 @@ impl Backup<'_> {
             Ok::<_, Error>(notes)
         };
         let notes = task.run(work).await?;
-        let Saved { backup, stored_bytes, disks, .. } =
+        let Saved { backup, stored_bytes, disks, damage } =
             saved.get().expect("a successful write has stored its result");
         for disk in disks.iter().filter(|disk| disk.full_read.is_none()) {
             let read = disk.read_bytes as f64 / MIB;
@@ -243,6 +247,15 @@ impl Backup<'_> {
         }
         task.progress
             .log(format!("the backup is stored, and has added {:.2} MiB", *stored_bytes as f64 / MIB));
+        task.until_cancelled(Box::pin(config_store::save(&guests, vault, &task.progress))).await?;
+        if let Some(fault) = damage {
+            checks::note_damage(&guests, vault, &backup.reference.repository, fault).await;
+        }
+        // This precedes the prune, which may remove backups that the second storage has missed.
+        if let Some(second) = self.job.plan.get(COPY_TO) {
+            let copied = Box::pin(copy::run(&guests, &task.progress, (vault, second), (backup, name)));
+            task.until_cancelled(copied).await?;
+        }
         let pruned =
             retention::repository::apply(vault, &task.progress, (&backup.reference.repository, name), policy);
         task.until_cancelled(pruned).await??;
