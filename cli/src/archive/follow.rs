@@ -38,6 +38,15 @@ impl Cancellation {
     }
 }
 
+/// Prints a line of a task's log.
+pub(crate) fn print_message(message: &str, out: &mut Output<'_>) -> Result<(), Error> {
+    match warning(message) {
+        Some(text) => warn(text),
+        None => out.line(&Line::Message { message }, || format!("INFO: {message}"))?,
+    }
+    Ok(())
+}
+
 /// Prints what happens until the end, which `read` tells from events. `vmid` is the machine whose task it is.
 pub(crate) async fn follow<T, E>(
     client: &Client,
@@ -82,10 +91,7 @@ pub(crate) async fn follow_with<T, E>(
             return Ok(end);
         }
         match event.and_then(|event| event.event) {
-            Some(Event::Message(message)) => match warning(&message) {
-                Some(text) => warn(text),
-                None => out.line(&Line::Message { message: &message }, || format!("INFO: {message}"))?,
-            },
+            Some(Event::Message(message)) => print_message(&message, out)?,
             Some(Event::Progress(progress)) => tell(&progress, &mut told, out)?,
             None => {}
         }

@@ -10,7 +10,7 @@ use std::{ffi::OsString, process::ExitCode};
 
 use clap::CommandFactory as _;
 
-pub(crate) use follow::{follow, follow_with};
+pub(crate) use follow::{follow, follow_with, print_message};
 pub(crate) use restore::{absolute, restore};
 
 use crate::{

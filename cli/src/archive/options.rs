@@ -17,6 +17,9 @@ pub(super) struct Options {
     /// Storage for the archives [default: local]
     #[arg(long, conflicts_with = "dumpdir")]
     storage: Option<String>,
+    /// A second restic storage that gets a copy of each backup, and applies its own retention
+    #[arg(long, value_name = "STORAGE", requires = "storage")]
+    copy_to: Option<String>,
     /// Directory to write the archives to
     #[arg(long, value_name = "DIR")]
     dumpdir: Option<PathBuf>,
@@ -79,6 +82,7 @@ impl Options {
             ("mode", self.mode.clone()),
             ("stopwait", number(self.stopwait)),
             ("storage", self.storage.clone().filter(|name| !name.is_empty())),
+            ("copy-to", self.copy_to.clone().filter(|name| !name.is_empty())),
             ("compress", self.compress.clone()),
             ("zstd", number(self.zstd.map(u64::from))),
             ("pigz", number(self.pigz.map(u64::from))),

@@ -1,13 +1,13 @@
-//! `pvesm prune-backups` and `extractconfig`.
+//! `pvesm prune-backups`, `check` and `extractconfig`.
 
 use quorate_formats::jobs::retention::{KEEP_ALL, OPTIONS};
 use quorate_proto::guest::v1::{
-    self as api, GuestType, PruneMark, archive_service_client::ArchiveServiceClient,
+    self as api, GuestType, PruneMark, archive_service_client::ArchiveServiceClient, task_event::Event,
 };
 use serde_json::{Value, json};
 
 use crate::{
-    archive::absolute,
+    archive::{absolute, print_message},
     args::BooleanArg as _,
     client::Client,
     error::Error,
@@ -52,6 +52,18 @@ pub(super) struct PruneArgs {
     #[arg(long = "type", value_name = "TYPE", value_parser = ["qemu", "lxc"])]
     kind: Option<String>,
     /// Only the backups of this guest
+    #[arg(long)]
+    vmid: Option<quorate_types::Vmid>,
+}
+
+/// Read back all backups on a restic storage, and report the damaged repositories.
+///
+/// The storage's check-schedule does the same. Backups continue meanwhile, and the check continues after Ctrl-C.
+#[derive(Debug, clap::Args)]
+pub(super) struct CheckArgs {
+    /// Storage ID
+    storage: String,
+    /// Only the backups of this guest, and of earlier ones with its VMID
     #[arg(long)]
     vmid: Option<quorate_types::Vmid>,
 }
@@ -107,6 +119,24 @@ pub(super) async fn prune(args: PruneArgs, client: &Client, out: &mut Output<'_>
         rows.push(vec![one.volume_id, format!("{kind}/{}", one.vmid), mark.to_owned()]);
     }
     out.answer(&document, || tabulate(&["Backup", "Backup-ID", "Prune-Mark"], rows))
+}
+
+pub(super) async fn check(args: CheckArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let request =
+        api::CheckBackupsRequest { storage: args.storage, vmid: args.vmid.map_or(0, |vmid| vmid.get()) };
+    let mut responses = service(client).check_backups(request).await?.into_inner();
+    while let Some(api::CheckBackupsResponse { event, repositories }) = responses.message().await? {
+        let Some(event) = event else {
+            let line = json!({ "event": "checked", "repositories": repositories });
+            return out.line(&line, || {
+                format!("INFO: no damage was found; repositories checked: {}", repositories.len())
+            });
+        };
+        if let Some(Event::Message(message)) = event.event {
+            print_message(&message, out)?;
+        }
+    }
+    Err(Error::Incomplete("the check"))
 }
 
 pub(super) async fn extract_config(

@@ -6,7 +6,7 @@
 //! | `config.rs` | `add`, `set`, `remove`, `config` |
 //! | `content.rs` | `list`, `alloc`, `free`, `path` |
 //! | `transfer.rs`, `progress.rs` | `upload`, `download`; their progress bar |
-//! | `archives.rs` | `prune-backups`, `extractconfig` |
+//! | `archives.rs` | `prune-backups`, `check`, `extractconfig` |
 //! | `jobs.rs` | `jobs` |
 
 mod archives;
@@ -69,6 +69,7 @@ enum Command {
     /// List the backup and snapshot jobs of /etc/pve/jobs.cfg, with the last result for each guest.
     Jobs,
     PruneBackups(archives::PruneArgs),
+    Check(archives::CheckArgs),
     Extractconfig(archives::ExtractConfigArgs),
 }
 
@@ -104,6 +105,7 @@ impl Program for Cli {
             Command::Download(args) => transfer::download(args, client, out).await,
             Command::Jobs => jobs::list(client, out).await,
             Command::PruneBackups(args) => archives::prune(args, client, out).await,
+            Command::Check(args) => archives::check(args, client, out).await,
             Command::Extractconfig(args) => archives::extract_config(args, client, out).await,
         }
     }

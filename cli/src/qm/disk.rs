@@ -1,4 +1,4 @@
-//! `qm disk import`, `move` and `resize`.
+//! `qm disk import`, `restore`, `move` and `resize`.
 
 use std::{
     path::{self, Path, PathBuf},
@@ -10,18 +10,24 @@ use quorate_proto::guest::v1 as api;
 use serde_json::json;
 use tonic::Request;
 
-use crate::{archive::follow, client::Client, error::Error, output::Output};
+use crate::{
+    archive::{absolute, follow},
+    client::Client,
+    error::Error,
+    output::Output,
+};
 
 /// The default deadline of a resize. On LVM, the new part is overwritten.
 const RESIZE: Duration = Duration::from_secs(24 * 3600);
 
-/// Import, move, find, grow or unlink the disks of a VM.
+/// Import, restore, move, find, grow or unlink the disks of a VM.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum DiskCommand {
     Import(ImportArgs),
     Move(MoveArgs),
     Rescan(super::rescan::RescanArgs),
     Resize(ResizeArgs),
+    Restore(RestoreArgs),
     Unlink(super::unlink::UnlinkArgs),
 }
 
@@ -46,6 +52,30 @@ pub(crate) struct ImportArgs {
     /// Attach the volume under this free key, such as scsi1 [default: add it as an unused disk]
     #[arg(long, value_name = "DISK")]
     target_disk: Option<String>,
+}
+
+/// Restore one disk of a backup into a new volume of a VM, which may run. Nothing is overwritten. Ctrl-C cancels the restore.
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  qm disk restore 100 vault:backup/vzdump-qemu-100-2027_01_08-02_00_00.vma scsi0
+  qm disk restore 101 nas:backup/vzdump-qemu-100-2027_01_08-02_00_00.vma.zst scsi1 --target-disk scsi5")]
+pub(crate) struct RestoreArgs {
+    /// VM ID
+    vmid: u32,
+    /// The backup: STORAGE:backup/NAME, or the path of an archive on the VM's node
+    archive: String,
+    /// The disk in the backup, such as scsi0
+    disk: String,
+    /// Storage for the new volume [default: the disk's original storage, or local]
+    #[arg(long)]
+    storage: Option<String>,
+    /// Attach the volume under this free key, such as scsi1 [default: add it as an unused disk]
+    #[arg(long, value_name = "DISK")]
+    target_disk: Option<String>,
+    /// Bandwidth limit in KiB/s; 0 means unlimited
+    #[arg(long, value_name = "KIB", default_value_t = 0)]
+    bwlimit: u64,
 }
 
 /// Move a disk to another storage or format, even while the VM is running. Ctrl-C cancels the move.
@@ -116,6 +146,7 @@ pub(super) async fn disk(command: DiskCommand, client: &Client, out: &mut Output
         DiskCommand::Move(args) => move_disk(args, client, out).await,
         DiskCommand::Rescan(args) => super::rescan::rescan(super::shared::MACHINE, &args, client, out).await,
         DiskCommand::Resize(args) => resize(args, client, out).await,
+        DiskCommand::Restore(args) => restore(args, client, out).await,
         DiskCommand::Unlink(args) => super::unlink::unlink(args, client, out).await,
     }
 }
@@ -135,6 +166,25 @@ pub(super) async fn import(args: ImportArgs, client: &Client, out: &mut Output<'
     let (key, volume) = follow(client, args.vmid, responses, read, out).await?;
     out.line(&json!({ "event": "imported", "key": key, "volume_id": volume }), || {
         format!("{key}: successfully imported disk '{volume}'")
+    })
+}
+
+async fn restore(args: RestoreArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let request = api::RestoreDiskRequest {
+        vmid: args.vmid,
+        archive: absolute(&args.archive)?,
+        disk: args.disk,
+        storage: args.storage.unwrap_or_default(),
+        target_disk: args.target_disk.unwrap_or_default(),
+        bytes_per_second: args.bwlimit.saturating_mul(1024),
+    };
+    let responses = client.archives().restore_disk(request).await?.into_inner();
+    let read = |api::RestoreDiskResponse { event, volume_id, key }| {
+        (event, (!volume_id.is_empty()).then_some((key, volume_id)))
+    };
+    let (key, volume) = follow(client, args.vmid, responses, read, out).await?;
+    out.line(&json!({ "event": "restored", "key": key, "volume_id": volume }), || {
+        format!("{key}: successfully restored disk '{volume}'")
     })
 }
 

@@ -62,7 +62,9 @@ pub(crate) fn damaged_packs(
             if !is_loss(&error) {
                 repository.backend.size(repository.file(Kind::Pack, id))?;
             }
-            repository.job.warn(format!("{error}; move that file out of the repository, and back up again"));
+            repository
+                .job
+                .warn_of_damage(&error, "; move that file out of the repository, and back up again");
             damaged.lock().insert(id);
             Ok(())
         },

@@ -1,7 +1,7 @@
 //! The link between a request and its caller: events, progress and cancellation.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant, SystemTime},
 };
 
@@ -20,13 +20,19 @@ struct Shared {
     on_event: Box<dyn Fn(Event) + Send + Sync>,
     is_cancelled: Mutex<bool>,
     cancellation: Condvar,
+    damage: OnceLock<String>,
 }
 
 impl Job {
     /// A job that passes its events to this function.
     pub fn new(on_event: impl Fn(Event) + Send + Sync + 'static) -> Self {
         let on_event = Box::new(on_event);
-        Self(Arc::new(Shared { on_event, is_cancelled: Mutex::new(false), cancellation: Condvar::new() }))
+        Self(Arc::new(Shared {
+            on_event,
+            is_cancelled: Mutex::new(false),
+            cancellation: Condvar::new(),
+            damage: OnceLock::new(),
+        }))
     }
 
     /// Makes the request fail at its next step.
@@ -45,6 +51,16 @@ impl Job {
 
     pub(crate) fn warn(&self, line: impl ToString) {
         self.emit(Event::Warning(line.to_string()));
+    }
+
+    /// Warns of a damaged file in a repository, and remembers the first.
+    pub(crate) fn warn_of_damage(&self, fault: &Error, advice: &str) {
+        self.0.damage.get_or_init(|| fault.message.clone());
+        self.warn(format!("{fault}{advice}"));
+    }
+
+    pub(crate) fn damage(&self) -> Option<String> {
+        self.0.damage.get().cloned()
     }
 
     /// Fails if the job is cancelled.

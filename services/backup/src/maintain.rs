@@ -22,7 +22,9 @@ pub(crate) fn lock_to_write(repository: &Repository) -> Result<(Lock, Index)> {
     let lock = Lock::acquire(repository, Mode::Shared)?;
     let (index, faults) = repository.index_to_write()?;
     let Some(first) = faults.first() else { return Ok((lock, index)) };
-    repository.job.warn(format!("{first} ({} such files); their data is backed up again", faults.len()));
+    repository
+        .job
+        .warn_of_damage(first, &format!(" ({} such files); their data is backed up again", faults.len()));
     drop((lock, index));
     if let Err(error) =
         Lock::acquire(repository, Mode::Exclusive).and_then(|lock| rebuild_index(repository, &lock))

@@ -69,7 +69,7 @@ pub(crate) fn save(storage: &Storage, save: &Save) -> Result<Saved> {
     let same = earlier.iter().find(|stored| stored.snapshot.backup_id() == snapshot.backup_id());
     snapshot.revision = same.map_or(0, |stored| stored.snapshot.revision.saturating_add(1));
     let backup = repository.commit(&lock, snapshot)?.into_backup(&repository.name);
-    Ok(Saved { backup, stored_bytes, disks: reports })
+    Ok(Saved { backup, stored_bytes, disks: reports, damage: storage.job().damage() })
 }
 
 pub(crate) fn relabel(storage: &Storage, Relabel { backup, labels }: &Relabel) -> Result<Backup> {

@@ -15,7 +15,7 @@ use backup_format::{
 use parking_lot::Mutex;
 use quorate_backup::{
     Backup, BackupRef, Error, ErrorKind, Target, is_valid_name,
-    operation::{Listing, Space},
+    operation::{CATALOG, Listing, Space},
 };
 
 use crate::{
@@ -29,9 +29,7 @@ use crate::{
     repository::{Repository, is_loss},
 };
 
-/// The repository with one empty snapshot for each other one, because a REST server cannot list repositories.
-const CATALOG: &str = "catalog";
-/// The label with that name.
+/// The label with a repository's name. The catalog has one empty snapshot for each, because a REST server cannot list them.
 const NAME_LABEL: &str = "repository";
 /// The most key files that are tried, as in restic.
 const KEYS_MAX: usize = 20;

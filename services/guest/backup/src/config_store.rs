@@ -93,7 +93,11 @@ async fn save_and_prune(registry: &Registry, vault: &Vault, progress: &ProgressS
         attachments,
         ..Save::default()
     };
-    let new = vault.run(save).await?.backup;
+    let stored = vault.run(save).await?;
+    if let Some(fault) = &stored.damage {
+        crate::checks::note_damage(registry, vault, &repository, fault).await;
+    }
+    let new = stored.backup;
     drop(spooled);
     progress.log(format!("the config store is saved in {}/{repository}", vault.target.place));
 

@@ -6,7 +6,7 @@
 //! | `hung.rs` | QEMU processes that do not respond |
 //! | `storages.rs` | storages that are offline or nearly full |
 //!
-//! Those of backup jobs are in [`crate::jobs`], and those of replication in [`guestd_replication`].
+//! Those of backup jobs are in [`crate::jobs`], those of repositories in [`guestd_backup::checks`], and those of replication in [`guestd_replication`].
 
 mod guests;
 mod hung;
@@ -54,6 +54,7 @@ impl Checks {
             tokio::join!(guests::down(guests), self.storages.run(guests), self.jobs.run(guests), async {
                 Ok::<_, crate::error::Error>(guestd_replication::findings(&guests.replication).await?)
             });
+        let repositories = guestd_backup::checks::findings(guests).await.map_err(crate::error::Error::from);
         let mut findings = guests::of_processes(guests);
         findings.extend(self.hangs.run(guests));
         findings.extend(self.system.findings());
@@ -67,6 +68,7 @@ impl Checks {
             ("stopped-guests", down),
             ("storages", storages),
             ("backup-jobs", jobs),
+            ("backup-repositories", repositories),
             ("replication", replicas),
         ] {
             findings.extend(checked(&guests.node, check, result.map_err(|error| chain(&error))));

@@ -14,7 +14,7 @@ use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
-use super::{ResponseStream, Service, vmid};
+use super::{ResponseStream, Service, optional_vmid, stream_task, vmid};
 use crate::{
     checks::access::Access,
     error::Error,
@@ -136,9 +136,15 @@ impl ArchiveService for Service {
 
     async fn check_backups(
         &self,
-        _: Request<api::CheckBackupsRequest>,
+        request: Request<api::CheckBackupsRequest>,
     ) -> Result<Response<Self::CheckBackupsStream>, Status> {
-        Err(Status::unimplemented("CheckBackups"))
+        let (guests, request) = (self.guests.clone(), request.into_inner());
+        let only = optional_vmid(request.vmid)?;
+        let event = |event| api::CheckBackupsResponse { event: Some(event), repositories: Vec::new() };
+        Ok(stream_task(event, move |progress| async move {
+            let read = guestd_backup::checks::check(&guests, &request.storage, only, &progress).await?;
+            Ok(api::CheckBackupsResponse { event: None, repositories: read.into_iter().collect() })
+        }))
     }
 
     async fn plan_prune(

@@ -60,9 +60,16 @@ impl BackupService for Service {
 
     async fn restore_disk(
         &self,
-        _: Request<api::RestoreDiskRequest>,
+        request: Request<api::RestoreDiskRequest>,
     ) -> Result<Response<Self::RestoreDiskStream>, Status> {
-        Err(Status::unimplemented("RestoreDisk"))
+        let (guests, access, request) = (self.guests.clone(), Access::of(&request), request.into_inner());
+        let vmid = vmid(request.vmid)?;
+        let event = |event| api::RestoreDiskResponse { event: Some(event), ..Default::default() };
+        Ok(stream_task(event, move |progress| async move {
+            let task = Task::begin(&guests, vmid, progress)?;
+            let (key, volume) = restore::disk::restore_disk(&guests, &task, request, access).await?;
+            Ok(api::RestoreDiskResponse { event: None, volume_id: volume.to_string(), key })
+        }))
     }
 
     type CloneGuestStream = ResponseStream<api::CloneGuestResponse>;

@@ -53,6 +53,7 @@ fn types(method: &str) -> Option<[&'static str; 2]> {
         "GuestService/Unlock" => ["qmunlock", "vzunlock"],
         "BackupService/Backup" => ["vzdump"; 2],
         "BackupService/Restore" => ["qmrestore"; 2],
+        "BackupService/RestoreDisk" => ["qmrestoredisk"; 2],
         "BackupService/CloneGuest" => ["qmclone"; 2],
         "BackupService/ImportDisk" => ["qmimport"; 2],
         "BackupService/MoveDisk" => ["qmmove", "move_volume"],
@@ -133,6 +134,7 @@ impl Methods for LongMethods {
             "ContentService/UploadContent" => Some(Style::Upload),
             "GuestService/StartAll"
             | "GuestService/StopAll"
+            | "ArchiveService/CheckBackups"
             | "ArchiveService/PruneArchives"
             | "BackupJobService/RunBackupJob"
             | "ContentService/DeleteContent" => Some(Style::Detached),
@@ -156,6 +158,9 @@ impl Methods for LongMethods {
                 let volume = decode::<api::DeleteContentRequest>(&request)?.volume_id;
                 let storage = volume.split(':').next().unwrap_or_default();
                 Spec { summary: format!("deleting {volume}"), ..Spec::new("imgdel", storage) }
+            }
+            "ArchiveService/CheckBackups" => {
+                Spec::new(guestd_backup::checks::TASK, decode::<api::CheckBackupsRequest>(&request)?.storage)
             }
             "ArchiveService/PruneArchives" => {
                 let options = decode::<api::PruneArchivesRequest>(&request)?.options;

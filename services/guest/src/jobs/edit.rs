@@ -2,7 +2,7 @@
 
 use quorate_client::Priority;
 use quorate_formats::{
-    jobs::{self, Kind},
+    jobs::{self, COPY_TO, Kind},
     settings::excerpt,
     syntax::{
         property,
@@ -16,7 +16,7 @@ use crate::{
     checks::access::Access,
     error::Error,
     guests::{Guests, job_file::change_jobs},
-    ops::backup::plan::ROOT_KEYS,
+    ops::backup::{copy, plan::ROOT_KEYS},
 };
 
 /// The keys of each way to select guests.
@@ -42,6 +42,15 @@ pub(crate) async fn set_job(
     for ConfigEntry { key, value } in request.entries.iter().filter(|entry| !entry.value.is_empty()) {
         match key.as_str() {
             "storage" if kind == Kind::Backup => drop(guests.storages.storage_entry(value).await?),
+            COPY_TO if kind == Kind::Backup => {
+                let first =
+                    request.entries.iter().find(|entry| entry.key == "storage" && !entry.value.is_empty());
+                copy::check_storages(
+                    guests,
+                    [first.map_or(value, |entry| &entry.value).as_str(), value.as_str()],
+                )
+                .await?;
+            }
             "pool" => drop(pool_members(guests, value).await?),
             _ => {}
         }

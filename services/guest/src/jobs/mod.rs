@@ -1,6 +1,7 @@
 //! Scheduled backups and snapshots: the I/O around [`guest_core::schedule`].
 //!
 //! A node has one run of each kind at a time, for different guests, so that a long backup does not delay the others' snapshots.
+//! Each round also starts the [checks] of `restic` storages.
 //!
 //! | file | holds |
 //! |---|---|
@@ -33,11 +34,12 @@ use std::{
 
 use futures_util::{FutureExt as _, future::select_all};
 use guest_core::schedule::{Ending, RunId, Scheduler, Update};
+use guestd_backup::checks;
 use jiff::{Timestamp, tz::TimeZone};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     jobs::{Action, Kind},
-    paths::{JOBS_CFG, USER_CFG},
+    paths::{JOBS_CFG, STORAGE_CFG, USER_CFG},
 };
 use quorate_types::Vmid;
 use tokio::task::JoinHandle;
@@ -88,12 +90,14 @@ struct Driver {
     open: attempt::OpenJobs,
     /// The end of an open job, for which the next backup waits.
     closing: Option<JoinHandle<()>>,
+    checks: checks::Schedule,
     has_jobs: bool,
 }
 
 /// Runs the jobs until `ended`. No run starts after `stopping`.
 pub(crate) async fn run(guests: Arc<Guests>, stopping: CancellationToken, ended: CancellationToken) {
-    let (mut files, mut changes) = (guests.store.watch([JOBS_CFG, USER_CFG]), guests.changes.subscribe());
+    let (mut files, mut changes) =
+        (guests.store.watch([JOBS_CFG, STORAGE_CFG, USER_CFG]), guests.changes.subscribe());
     let mut driver = Driver {
         scheduler: new_scheduler(&guests),
         records: Records::default(),
@@ -101,6 +105,7 @@ pub(crate) async fn run(guests: Arc<Guests>, stopping: CancellationToken, ended:
         active: BTreeMap::new(),
         open: attempt::OpenJobs::default(),
         closing: None,
+        checks: checks::Schedule::default(),
         has_jobs: false,
         guests,
     };
@@ -180,7 +185,8 @@ impl Driver {
         }
         guests.job_metrics.set(&view, &self.records);
 
-        let next = self.scheduler.next_deadline(self.records.of(&view));
+        let check = if may_start { self.checks.round(&guests.registry).await } else { None };
+        let next = self.scheduler.next_deadline(self.records.of(&view)).into_iter().chain(check).min();
         let until = |time: i64| {
             Duration::from_millis(
                 (time.saturating_mul(1000) - Timestamp::now().as_millisecond()).max(0).unsigned_abs(),
@@ -198,14 +204,20 @@ impl Driver {
         self.active.values().map(Active::id).find(|id| id.vmid == vmid)
     }
 
-    /// Returns when a run or a hook script ends. Cancel-safe.
+    /// Returns when a run, a hook script or a check ends. Cancel-safe.
     async fn run_ended(&mut self) {
         let closed = async {
             let Some(closing) = &mut self.closing else { return std::future::pending().await };
             let _ = closing.await;
             self.closing = None;
         };
-        select_all(self.active.values_mut().map(|run| run.end().boxed()).chain([closed.boxed()])).await;
+        select_all(
+            self.active
+                .values_mut()
+                .map(|run| run.end().boxed())
+                .chain([closed.boxed(), self.checks.ended().boxed()]),
+        )
+        .await;
     }
 
     /// Records the ending of this node's run. Like the next two, it returns `false` if another node has changed a record first.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use guestd_registry::task::ProgressSink;
 use quorate_formats::{
-    jobs::NOTIFICATION_KEYS,
+    jobs::{COPY_TO, NOTIFICATION_KEYS},
     settings::{JOBS, Support, excerpt},
 };
 use quorate_proto::guest::v1::{Archive, ConfigEntry, RunBackupJobRequest, TaskEvent, task_event::Event};
@@ -117,14 +117,14 @@ pub(crate) fn check_notification(settings: &[ConfigEntry]) -> Result<(), Error> 
     Err(Error::invalid("notification", reason))
 }
 
-/// Validates the hints and the overrides. The gateway does not inspect them, so none may select a storage or a policy.
+/// Validates the hints and the overrides. The gateway inspects only `copy-to`, so no other may select a storage or a policy.
 fn further_settings(request: &RunBackupJobRequest, access: Access) -> Result<Vec<(String, String)>, Error> {
     let is_hint = |key: &str| {
         NOTIFICATION_KEYS.contains(&key)
             || ["script", "exclude-path", "zstd", "pigz"].contains(&key)
             || JOBS.keys.rows.iter().any(|row| row.support == Support::Ignored && row.has_name(key))
     };
-    let is_override = |key: &str| ["bwlimit", "compress", "protected", "remove"].contains(&key);
+    let is_override = |key: &str| ["bwlimit", "compress", "protected", "remove", COPY_TO].contains(&key);
     let check = |field, entries: &[ConfigEntry], is_allowed: fn(&str) -> bool| {
         if let Some(entry) = entries.iter().find(|entry| !is_allowed(&entry.key)) {
             let reason = format!("'{}' is not supported in a one-time job", excerpt(&entry.key));

@@ -171,6 +171,8 @@ pub struct Saved {
     pub stored_bytes: u64,
     /// One report for each disk.
     pub disks: Vec<DiskReport>,
+    /// The first damaged or missing file that the backup has found in the repository. Earlier backups may need it.
+    pub damage: Option<String>,
 }
 
 /// How a disk was read.
@@ -298,6 +300,9 @@ pub struct Forget {
     /// Also frees the space that no backup uses.
     pub prune: bool,
 }
+
+/// The repository that lists the others. It is in no [`Listing`], but can be checked.
+pub const CATALOG: &str = "catalog";
 
 /// Verifies a repository with stock restic. A fault is an error of the kind `Damaged`.
 #[derive(Debug, Clone, Serialize, Deserialize)]

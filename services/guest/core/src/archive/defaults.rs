@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_formats::{
-    jobs::retention::KEEP_ALL,
+    jobs::{COPY_TO, retention::KEEP_ALL},
     settings::{JOBS, Support, excerpt},
     syntax::{
         key_value::{self, Line},
@@ -20,7 +20,7 @@ pub const JOB_KEYS: [&str; 10] =
     ["schedule", "enabled", "repeat-missed", "comment", "all", "vmid", "exclude", "pool", "node", "lockwait"];
 const RETENTION_KEYS: [&str; 2] = ["prune-backups", "maxfiles"];
 /// Further options of present and earlier versions of vzdump, which have no effect in the file.
-const UNUSED_KEYS: [&str; 4] = ["size", "stop", "stdout", "job-id"];
+const UNUSED_KEYS: [&str; 5] = ["size", "stop", "stdout", "job-id", COPY_TO];
 
 /// The content of the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

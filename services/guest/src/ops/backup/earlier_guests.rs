@@ -8,6 +8,7 @@ use guestd_volumes::{Vault, content::vault::Stored};
 use quorate_formats::{
     content::{FileId, FileType},
     guest::creation::Creation,
+    storage::restic::repository_prefix,
 };
 use quorate_proto::guest::v1::Content;
 use quorate_types::{GuestKind, Vmid};
@@ -47,15 +48,29 @@ pub(crate) async fn list_stored(
     only: Option<Vmid>,
 ) -> Result<Vec<(Stored, bool)>, Error> {
     let (mut records, mut found) = (BTreeMap::new(), Vec::new());
-    let backups = match only {
-        None => vault.list(None).await?,
-        Some(vmid) => {
-            let mut backups = vault.list(Some((GuestKind::Container, vmid))).await?;
-            backups.extend(vault.list(Some((GuestKind::Vm, vmid))).await?);
-            backups
-        }
-    };
     let sees_all = administers(guests, access, vault.name()).await?;
+    // A fault names its repository, so a user gets only those of the present guest for which the gateway has authorized the call.
+    let prefixes = match only {
+        None => vec![String::new()],
+        Some(vmid) if sees_all => {
+            [GuestKind::Container, GuestKind::Vm].map(|kind| repository_prefix(kind, vmid)).into()
+        }
+        Some(vmid) => present_guest(guests, vmid)
+            .await?
+            .map(|record| repository::names_of(&record, vmid))
+            .unwrap_or_default(),
+    };
+    let mut backups = Vec::new();
+    for prefix in prefixes {
+        let (listed, faults) = vault.survey_repositories(prefix).await?;
+        backups.extend(listed);
+        for fault in faults {
+            tracing::warn!(storage = vault.name(), fault, "cannot list all backups");
+            if sees_all || only.is_some() {
+                quorate_task::warn(format!("storage '{}': {fault}", vault.name()));
+            }
+        }
+    }
     let vmids: BTreeSet<Vmid> = backups.iter().map(|stored| stored.name.vmid).collect();
     for vmid in vmids {
         records.insert(vmid, present_guest(guests, vmid).await?);

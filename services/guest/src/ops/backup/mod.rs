@@ -9,11 +9,13 @@
 //! | `archives.rs`, `retention/` | destination and listing of archives; pruning |
 //! | `earlier_guests.rs` | the archives of an earlier guest with the same VMID |
 //! | `repository.rs` | a guest's repository on a `restic` storage, and the labels of its backups |
+//! | `copy.rs` | the copy of a backup on a second `restic` storage |
 //! | `stream.rs` | archives that a caller receives or sends |
 //! | `relay.rs` | keeping a container's file systems apart from a storage that hangs |
 
 pub(crate) mod archives;
 mod container;
+pub(crate) mod copy;
 pub(crate) mod earlier_guests;
 mod hook;
 mod host_disk;

@@ -30,6 +30,13 @@ pub(super) async fn for_backup(
     Ok(repository_name(kind, vmid, identity))
 }
 
+/// The names that the repository of the guest that a record describes can have.
+pub(super) fn names_of(record: &Creation, vmid: Vmid) -> Vec<String> {
+    let names =
+        |identity| [GuestKind::Container, GuestKind::Vm].map(|kind| repository_name(kind, vmid, identity));
+    identity(record).map(names).into_iter().flatten().collect()
+}
+
 /// Whether a backup is of the guest that a record describes.
 pub(super) fn is_of(record: &Creation, stored: &Stored) -> bool {
     let Name { kind, vmid, .. } = stored.name;

@@ -254,7 +254,9 @@ impl Backup<'_> {
         // This precedes the prune, which may remove backups that the second storage has missed.
         if let Some(second) = self.job.plan.get(COPY_TO) {
             let copied = Box::pin(copy::run(&guests, &task.progress, (vault, second), (backup, name)));
-            task.until_cancelled(copied).await?;
+            if let Some(second) = task.until_cancelled(copied).await? {
+                task.until_cancelled(Box::pin(config_store::save(&guests, &second, &task.progress))).await?;
+            }
         }
         let pruned =
             retention::repository::apply(vault, &task.progress, (&backup.reference.repository, name), policy);

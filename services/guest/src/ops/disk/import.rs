@@ -27,7 +27,7 @@ use super::copy::{self, requested_format};
 use crate::{
     admit::{self, Caller, Intent, admit},
     checks::foreign_volumes::expand_volume_names,
-    error::Error,
+    error::{Error, RegistryError},
     guests::{Guests, Task},
     ops::configure::change::change_config,
 };
@@ -113,27 +113,53 @@ pub(crate) async fn import_disk(
     request: &ImportDiskRequest,
 ) -> Result<(String, VolumeId), Error> {
     let (vmid, format) = (Vmid::try_from(request.vmid)?, requested_format(&request.format)?);
-    let config = admit::check(guests, (vmid, GuestKind::Vm), Intent::Configure, Caller::USER).await?.config;
-    let key = &request.target_disk;
+    check_target(guests, vmid, &request.target_disk).await?;
+    let imported = async {
+        let (volume, bytes) = import_image(guests, task, &request.source, &request.storage, format).await?;
+        Ok::<_, Error>((attach(guests, task, &request.target_disk, &volume, bytes).await?, volume))
+    };
+    task.run(imported).await
+}
+
+/// Fails unless the VM can get a disk under this key, or as an unused one if that is empty. Returns the digest of its configuration.
+pub(crate) async fn check_target(guests: &Guests, vmid: Vmid, key: &str) -> Result<String, Error> {
+    let loaded = admit::check(guests, (vmid, GuestKind::Vm), Intent::Configure, Caller::USER).await?;
+    let config = &loaded.config;
     let is_free = Slot::of(key).is_some() && config.get(key).is_none() && config.pending().get(key).is_none();
     if !key.is_empty() && !is_free {
         let reason = format!("'{}' is not a free disk key, such as scsi1", key.escape_debug());
         return Err(Error::invalid("target_disk", reason));
     }
-    let imported = async {
-        let (volume, bytes) = import_image(guests, task, &request.source, &request.storage, format).await?;
-        if key.is_empty() {
-            return Ok((add_unused(guests, &task.operation, &volume).await?, volume));
+    Ok(loaded.digest())
+}
+
+/// Gives the task's VM a new volume under `key`, and returns the key that it has got. The volume becomes an unused disk if `key`
+/// is empty, or was taken during the copy.
+pub(crate) async fn attach(
+    guests: &Arc<Guests>,
+    task: &Task,
+    key: &str,
+    volume: &VolumeId,
+    bytes: u64,
+) -> Result<String, Error> {
+    if key.is_empty() {
+        return add_unused(guests, &task.operation, volume).await;
+    }
+    let digest = match check_target(guests, task.operation.vmid(), key).await {
+        Err(Error::Registry(RegistryError::InvalidField { .. })) => {
+            task.progress
+                .warn(&format!("{key} is no longer free, so the new disk is added as an unused one"));
+            return add_unused(guests, &task.operation, volume).await;
         }
-        let value = format!("{volume},size={}", property::print_size(bytes));
-        let entries = vec![ConfigEntry { key: key.clone(), value }];
-        let change = SetConfigRequest { entries, ..Default::default() };
-        if change_config(guests, &task.operation, &change).await?.pending.contains(key) {
-            task.progress.log(format!("{key} is pending until the next start"));
-        }
-        Ok::<_, Error>((key.clone(), volume))
+        checked => checked?,
     };
-    task.run(imported).await
+    let value = format!("{volume},size={}", property::print_size(bytes));
+    let entries = vec![ConfigEntry { key: key.to_owned(), value }];
+    let change = SetConfigRequest { entries, digest, ..Default::default() };
+    if change_config(guests, &task.operation, &change).await?.pending.iter().any(|pending| pending == key) {
+        task.progress.log(format!("{key} is pending until the next start"));
+    }
+    Ok(key.to_owned())
 }
 
 async fn add_unused(guests: &Guests, operation: &Operation, volume: &VolumeId) -> Result<String, Error> {
@@ -166,7 +192,7 @@ async fn import_image(
 }
 
 /// Rejects a guest whose migration began before the volume was reserved. A later one finds the reservation.
-async fn check_not_migrating(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+pub(crate) async fn check_not_migrating(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let _guest_lock = guests.lock_guest(vmid).await;
     admit::check(guests, (vmid, GuestKind::Vm), Intent::ReadDisks, Caller::Recovery).await.map(drop)
 }

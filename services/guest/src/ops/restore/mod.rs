@@ -5,6 +5,7 @@
 //! replaces are deleted: every other one stays, as `unusedN`.
 
 pub(crate) mod container;
+pub(crate) mod disk;
 pub(crate) mod identity;
 pub(crate) mod inspect;
 mod repository;
@@ -132,11 +133,7 @@ pub(crate) async fn restore(
         }
         None => open(guests, &request.archive).await?,
     };
-    if matches!(&input, Input::Archive(archive) if !archive.is_verified()) {
-        task.progress.log(
-            "the archive is not compressed and has no checksum, so damage to its data cannot be detected",
-        );
-    }
+    warn_if_unverified(task, &input);
     let is_own_archive = match &input {
         Input::Archive(_) => retention::is_own(guests, &path, kind, vmid).await,
         Input::Repository(opened) => {
@@ -156,6 +153,14 @@ pub(crate) async fn restore(
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     guests.cluster_log(Priority::Info, format!("guest {vmid} was restored from {name}")).await;
     if request.start { start::start(guests, vmid, StartOptions::default()).await } else { Ok(()) }
+}
+
+fn warn_if_unverified(task: &Task, input: &Input) {
+    if matches!(input, Input::Archive(archive) if !archive.is_verified()) {
+        task.progress.log(
+            "the archive is not compressed and has no checksum, so damage to its data cannot be detected",
+        );
+    }
 }
 
 /// The request for [`restore`] that restores a container.

@@ -47,7 +47,7 @@ pub(super) struct Archive {
 }
 
 /// The source of the disks' data.
-enum Disks {
+pub(super) enum Disks {
     Archive(Held<VmaReader>),
     Repository(Box<Opened>),
 }
@@ -65,17 +65,23 @@ pub(super) fn check_entries(entries: &[api::ConfigEntry]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Reads the configuration in the archive, and checks that the caller may have it.
-pub(super) async fn open(restorer: &Restorer<'_>, input: Input, trust: &Trust) -> Result<Archive, Error> {
-    let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
-    let (header, disks) = match input {
+/// Reads the header of an archive, or makes that of a backup in a repository.
+pub(super) async fn read_header(restorer: &Restorer<'_>, input: Input) -> Result<(Header, Disks), Error> {
+    let Restorer { path, place, .. } = *restorer;
+    Ok(match input {
         Input::Archive(input) => {
             let opened = place.io(move || Ok(VmaReader::new(input.into_inner()).map(Held::new)));
             let reader = opened.await?.map_err(|source| Error::Archive { path: path.to_owned(), source })?;
             (reader.header.clone(), Disks::Archive(reader))
         }
         Input::Repository(opened) => (opened.header(), Disks::Repository(opened)),
-    };
+    })
+}
+
+/// Reads the configuration in the archive, and checks that the caller may have it.
+pub(super) async fn open(restorer: &Restorer<'_>, input: Input, trust: &Trust) -> Result<Archive, Error> {
+    let Restorer { guests, task, request, access, vmid, .. } = *restorer;
+    let (header, disks) = read_header(restorer, input).await?;
     let archived = read_config(&header, vmid, trust)?;
     if access != Access::Full {
         let config = preview(vmid, &archived)?;
@@ -105,7 +111,8 @@ pub(super) async fn unpack(
     let rules = header.file(FIREWALL).map(<[u8]>::to_vec);
     let keys: BTreeSet<String> = archived.disks.iter().map(|disk| disk.key.clone()).collect();
     let replaced = replaced_volumes(guests, vmid, reservation.old.as_ref(), &keys).await?;
-    let mut volumes = restore_disks(restorer, &header, disks, &archived).await?;
+    let mut volumes = allocate_disks(restorer, &header, &archived).await?;
+    fill_disks(restorer, &header, disks, &archived, &volumes).await?;
     volumes.extend(outside_volumes(guests, task, reservation, &archived.outside, &replaced).await?);
     let mut config = archived.with_volumes(&volumes).map_err(Error::setting(vmid))?;
     restore_cloud_init_drive(guests, vmid, &mut config, &request.storage).await?;
@@ -153,7 +160,7 @@ fn preview(vmid: Vmid, archived: &ArchivedConfig) -> Result<VmConfig, Error> {
 }
 
 /// Parses the configuration in an archive.
-fn read_config(header: &Header, vmid: Vmid, trust: &Trust) -> Result<ArchivedConfig, Error> {
+pub(super) fn read_config(header: &Header, vmid: Vmid, trust: &Trust) -> Result<ArchivedConfig, Error> {
     let missing = || Error::invalid("archive", "the archive contains no VM configuration");
     let mut archived = ArchivedConfig::parse_trusting(header.file(config::FILE).ok_or_else(missing)?, trust)
         .map_err(Error::syntax(vmid))?;
@@ -211,16 +218,14 @@ async fn outside_volumes(
     Ok(volumes)
 }
 
-/// Allocates the volumes and extracts the disks into them.
-async fn restore_disks(
+/// Allocates a volume for each disk.
+pub(super) async fn allocate_disks(
     restorer: &Restorer<'_>,
     header: &Header,
-    disks: Disks,
     archived: &ArchivedConfig,
 ) -> Result<Volumes, Error> {
-    let Restorer { guests, task, request, vmid, path, place, .. } = *restorer;
+    let Restorer { guests, task, request, .. } = *restorer;
     let mut volumes = Volumes::new();
-    let mut targets = BTreeMap::new();
     for disk in &archived.disks {
         let Some(device) = header.devices.iter().find(|device| device.name == disk.device) else {
             continue;
@@ -230,8 +235,26 @@ async fn restore_disks(
         let (id, bytes) =
             guests.volumes.allocate_in(&task.operation, &storage, device.bytes, Some(format)).await?;
         task.progress.log(format!("{}: {} bytes to {id}", disk.key, device.bytes));
-        targets.insert(device.id, guests.volumes.write_target(&id).await?);
         volumes.insert(disk.key.clone(), (id, bytes));
+    }
+    Ok(volumes)
+}
+
+/// Extracts the disks into their volumes.
+pub(super) async fn fill_disks(
+    restorer: &Restorer<'_>,
+    header: &Header,
+    disks: Disks,
+    archived: &ArchivedConfig,
+    volumes: &Volumes,
+) -> Result<(), Error> {
+    let Restorer { guests, task, request, vmid, path, place, .. } = *restorer;
+    let mut targets = BTreeMap::new();
+    for disk in &archived.disks {
+        let device = header.devices.iter().find(|device| device.name == disk.device);
+        if let Some((device, (volume, _))) = device.zip(volumes.get(&disk.key)) {
+            targets.insert(device.id, guests.volumes.write_target(volume).await?);
+        }
     }
     let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
     let storages = volumes.values().map(|(volume, _)| volume.storage().to_owned()).collect();
@@ -258,7 +281,7 @@ async fn restore_disks(
         Err(Error::Copy { source, .. }) if !source.is_of_disk() => {
             Err(Error::Archive { path: path.to_owned(), source })
         }
-        extracted => extracted.map(|()| volumes),
+        extracted => extracted,
     }
 }
 

@@ -144,6 +144,11 @@ impl Vault {
     /// The backups of one VMID or of all, sorted by repository and time, and the faults that may hide others.
     pub async fn survey(&self, only: Option<(GuestKind, Vmid)>) -> Result<(Vec<Stored>, Vec<String>), Error> {
         let prefix = only.map(|(kind, vmid)| restic::repository_prefix(kind, vmid)).unwrap_or_default();
+        self.survey_repositories(prefix).await
+    }
+
+    /// The same for the repositories whose names begin with `prefix`.
+    pub async fn survey_repositories(&self, prefix: String) -> Result<(Vec<Stored>, Vec<String>), Error> {
         let listing = match self.request(List { prefix }).await? {
             // A directory that is not shared is initialized by the first backup on each node.
             Err(error) if error.kind == ErrorKind::NotFound => return Ok(Default::default()),
@@ -151,16 +156,6 @@ impl Vault {
         };
         let faults = listing.faults.into_iter().map(|fault| fault.message).collect();
         Ok((listing.backups.into_iter().filter_map(Stored::of).collect(), faults))
-    }
-
-    /// The readable backups of one VMID or of all. A damaged repository draws a warning, and hides no other.
-    pub async fn list(&self, only: Option<(GuestKind, Vmid)>) -> Result<Vec<Stored>, Error> {
-        let (backups, faults) = self.survey(only).await?;
-        for fault in faults {
-            tracing::warn!(storage = self.name(), fault, "cannot list all backups");
-            quorate_task::warn(format!("storage '{}': {fault}", self.name()));
-        }
-        Ok(backups)
     }
 
     /// The backup with this ID.

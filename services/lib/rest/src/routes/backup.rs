@@ -47,6 +47,7 @@ pub(super) fn routes() -> Vec<Route> {
             Param::boolean("all"),
             Param::list("exclude").describe("Selects all guests but these."),
             Param::string("storage").describe("Default: from /etc/vzdump.conf, or local."),
+            Param::string("copy-to").describe("A second restic storage that gets a copy of each backup."),
             Param::string("dumpdir").describe("Reserved for root on a node."),
             Param::choice("mode", &["snapshot", "suspend", "stop"]),
             Param::choice("compress", &["0", "1", "gzip", "lzo", "zstd"]),
@@ -78,6 +79,12 @@ pub(super) fn routes() -> Vec<Route> {
             .params(pruning()),
         Route::delete("/nodes/{node}/storage/{storage}/prunebackups", "Prune archives.", prune)
             .params(pruning()),
+        Route::post(
+            "/nodes/{node}/storage/{storage}/check",
+            "Read back the backups on a restic storage.",
+            check,
+        )
+        .params([Param::vmid("vmid")]),
         Route::get("/cluster/backup", "List the backup jobs.", list),
         Route::post("/cluster/backup", "Create a backup job.", |c| set(c, true))
             .params([Param::string("id").describe("Generated if it is omitted.")])
@@ -162,7 +169,7 @@ async fn run(c: Context) -> Result<Value> {
         exclude,
         options: Some(options),
         hints: hints.chain(patterns).collect(),
-        overrides: ["compress", "protected", "remove"]
+        overrides: ["compress", "protected", "remove", "copy-to"]
             .into_iter()
             .filter_map(hint)
             .chain(unlimited)
@@ -207,6 +214,11 @@ async fn plan_prune(c: Context) -> Result<Value> {
 async fn prune(c: Context) -> Result<Value> {
     let request = api::PruneArchivesRequest { options: Some(prune_options(&c)?) };
     c.task(c.channel(), "quorate.guest.v1.ArchiveService/PruneArchives", &request).await
+}
+
+async fn check(c: Context) -> Result<Value> {
+    let request = api::CheckBackupsRequest { storage: c.text("storage"), vmid: c.uint("vmid")?.unwrap_or(0) };
+    c.task(c.channel(), "quorate.guest.v1.ArchiveService/CheckBackups", &request).await
 }
 
 pub(super) async fn jobs(c: &Context) -> Result<api::ListBackupJobsResponse> {

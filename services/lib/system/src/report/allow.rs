@@ -12,10 +12,10 @@ pub(super) const COROSYNC: &str = "totem interface nodelist node quorum device n
     sync_timeout connect_timeout debug to_* timestamp subsys";
 pub(super) const DATACENTER: &str = "bwlimit console crs fencing ha keyboard language mac_prefix max_workers migration migration_unsecure next-id";
 pub(super) const STORAGE: &str = "dir nfs cifs lvm lvmthin zfspool zfs rbd cephfs btrfs iscsi pbs path content content-dirs \
-    nodes shared disable server export share subdir smbversion vgname thinpool pool namespace monhost krbd sparse blocksize \
+    check-schedule nodes shared disable server export share subdir smbversion vgname thinpool pool namespace monhost krbd sparse blocksize \
     mountpoint is_mountpoint format preallocation prune-backups max-protected-backups saferemove bwlimit";
 pub(super) const JOBS: &str = "vzdump schedule enabled node storage vmid all exclude pool mode compress bwlimit prune-backups \
-    snapshot prune-snapshots vmstate repeat-missed protected mailnotification notification-mode";
+    copy-to snapshot prune-snapshots vmstate repeat-missed protected mailnotification notification-mode";
 pub(super) const HA: &str = "vm ct group node-affinity resource-affinity state max_restart max_relocate failback nodes \
     nofailback restricted resources affinity strict disable";
 pub(super) const GUEST: &str = "name hostname ostype arch machine bios boot bootdisk cpu cores sockets vcpus cpulimit cpuunits \

@@ -48,7 +48,7 @@ pub(crate) async fn apply(
     (keep, is_from_defaults): (Option<Retention>, bool),
 ) -> Result<(), Error> {
     let Some(keep) = keep else { return Ok(()) };
-    let (mut backups, faults) = vault.survey(Some((new.kind, new.vmid))).await?;
+    let (mut backups, faults) = vault.survey_repositories(repository.to_owned()).await?;
     // An unreadable snapshot may be the one that protects a backup.
     if let Some(fault) = faults.first() {
         progress.warn(&format!("no backup is pruned until this is corrected: {fault}"));

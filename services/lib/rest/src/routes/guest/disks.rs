@@ -1,7 +1,9 @@
-//! Resizing, moving and unlinking the disks of a guest.
+//! Resizing, moving, restoring and unlinking the disks of a guest.
 
 use quorate_formats::guest::references::is_volume_key;
-use quorate_proto::guest::v1::{MoveDiskRequest, ResizeDiskRequest, SetConfigRequest, VolumeDeletion};
+use quorate_proto::guest::v1::{
+    MoveDiskRequest, ResizeDiskRequest, RestoreDiskRequest, SetConfigRequest, VolumeDeletion,
+};
 use serde_json::Value;
 
 use super::{Kind, VM, bwlimit, bytes_per_second, digest, guests, skiplock, task};
@@ -31,6 +33,16 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
         .params((kind == VM).then(|| Param::choice("format", &["raw", "qcow2"]))),
     ];
     if kind == VM {
+        routes.push(
+            Route::post(kind.path("/restore_disk"), "Add one disk of a backup as a new disk.", restore_disk)
+                .params([
+                    Param::string("archive").required().describe("STORAGE:backup/NAME."),
+                    Param::string("disk").required().describe("Its key in the backup."),
+                    Param::string("storage").describe("Default: its original storage, or local."),
+                    Param::string("target-disk").describe("A free key. Default: the next unused one."),
+                    bwlimit(),
+                ]),
+        );
         routes.push(
             Route::put(kind.path("/unlink"), "Detach disks, and delete unused ones.", unlink).params([
                 Param::list("idlist").required().describe("Their keys."),
@@ -71,6 +83,18 @@ async fn move_disk(c: Context, kind: Kind) -> Result<Value> {
         r#type: kind.proto(),
     };
     task(&c, "BackupService/MoveDisk", request).await
+}
+
+async fn restore_disk(c: Context) -> Result<Value> {
+    let request = RestoreDiskRequest {
+        vmid: c.vmid(),
+        archive: c.text("archive"),
+        disk: c.text("disk"),
+        storage: c.text("storage"),
+        target_disk: c.text("target-disk"),
+        bytes_per_second: bytes_per_second(&c).unwrap_or(0),
+    };
+    task(&c, "BackupService/RestoreDisk", request).await
 }
 
 async fn unlink(c: Context) -> Result<Value> {
