@@ -1,8 +1,14 @@
-//! A question on the terminal, for what cannot be taken back.
+//! Input from the user: a question on the terminal, for what cannot be taken back, and a secret in a file.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
+use std::{
+    io::{self, BufRead as _, IsTerminal as _, Write as _},
+    path::Path,
+};
 
-use crate::{error::Error, output::printable_lines};
+use crate::{
+    error::Error,
+    output::{printable, printable_lines},
+};
 
 /// Asks on standard error, and gives the line that was typed.
 ///
@@ -28,6 +34,21 @@ pub(crate) fn ask(question: &str) -> Result<String, Error> {
 pub(crate) async fn confirm(question: String) -> Result<(), Error> {
     let line = blocking(move || ask(&question)).await?;
     if matches!(line.trim(), "y" | "yes") { Ok(()) } else { Err(Error::NotConfirmed) }
+}
+
+/// The secret in the file that an `option` names. restic reads its own password file in the same way.
+///
+/// # Errors
+/// If the file is unreadable or empty.
+pub(crate) fn secret_file(option: &str, path: &Path) -> Result<String, Error> {
+    let text = std::fs::read_to_string(path).map_err(Error::unreadable(path))?;
+    match text.trim_start_matches('\u{feff}').trim() {
+        "" => Err(Error::invalid(format!(
+            "--{option}: the file '{}' is empty",
+            printable(&path.to_string_lossy())
+        ))),
+        secret => Ok(secret.to_owned()),
+    }
 }
 
 /// Waits for the user on another thread, so that the connection to the gateway stays alive.

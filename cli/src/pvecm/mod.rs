@@ -36,6 +36,7 @@ mod programs;
 mod qdevice;
 mod readdress;
 mod rebalance;
+mod recover;
 mod rename;
 mod rolling_update;
 mod run;
@@ -85,7 +86,7 @@ Exit status:
   1    status, nodes, expected: a daemon is unreachable or rejects the request
   2    status: the node is not quorate
   2    netcheck: the network exceeds the limits; doctor: problems were found
-  2    capacity, explain: a guest has no place
+  2    capacity, explain: a guest has no place; recover: a guest is missing
   255  any other failure, including usage errors
 
 Options may also be written with one dash (-votes 1) and with '-' or '_' between their words.";
@@ -103,6 +104,7 @@ pub(crate) enum Command {
     Separate(separate::Args),
     Rename(rename::Args),
     Readdress(readdress::Args),
+    Recover(recover::Args),
     Evacuate(evacuate::Args),
     Shutdown(shutdown::Args),
     Explain(explain::Args),

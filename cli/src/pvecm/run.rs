@@ -3,7 +3,7 @@
 use super::{
     Cli, Command, add, adopt, apiver, capacity, cfg, completion, create, delnode, doctor, evacuate, expected,
     explain, floating_address, groups, guests, health, help, keygen, link, log, maintenance, man, netcheck,
-    nodes, notification, procedure, qdevice, readdress, rebalance, rename, rolling_update, separate,
+    nodes, notification, procedure, qdevice, readdress, rebalance, recover, rename, rolling_update, separate,
     shutdown, status, token, updatecerts, user, web,
 };
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
@@ -34,6 +34,7 @@ impl Program for Cli {
             Command::Token(action) => action.may_change(),
             Command::Separate(args) => !args.dry_run,
             Command::User(action) => action.may_change(),
+            Command::Recover(args) => !args.dry_run,
             Command::Evacuate(args) => !args.dry_run,
             Command::Shutdown(args) => !args.dry_run,
             Command::Maintenance(action) => action.may_change(),
@@ -74,6 +75,7 @@ impl Program for Cli {
             Command::Separate(args) => separate::run(args, client, out).await,
             Command::Rename(args) => rename::run(args, client, out).await,
             Command::Readdress(args) => readdress::run(args, client, out).await,
+            Command::Recover(args) => recover::run(args, client, out).await,
             Command::Evacuate(args) => evacuate::run(args, client, out).await,
             Command::Shutdown(args) => shutdown::run(args, client, out).await,
             Command::Explain(args) => explain::run(&args, client, out).await,

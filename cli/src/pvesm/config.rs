@@ -143,13 +143,8 @@ impl Settings {
             if key == KEYRING {
                 *value = std::fs::read_to_string(&*value).map_err(Error::unreadable(value.clone()))?;
             } else if let Some((_, secret)) = SECRET_FILES.iter().find(|(option, _)| key == option) {
-                let text = std::fs::read_to_string(&*value).map_err(Error::unreadable(value.clone()))?;
-                // restic reads its own password file in the same way.
-                let line = text.trim_start_matches('\u{feff}').trim();
-                if line.is_empty() {
-                    return Err(Error::invalid(format!("--{key}: the file '{}' is empty", printable(value))));
-                }
-                (*key, *value) = ((*secret).to_owned(), line.to_owned());
+                *value = crate::ask::secret_file(key, std::path::Path::new(value.as_str()))?;
+                *key = (*secret).to_owned();
             } else if key == PASSWORD && value.is_empty() {
                 *value = rpassword::prompt_password("Password: ").map_err(|error| {
                     Error::invalid(format!("--password requires a value or a terminal: {error}"))

@@ -13,7 +13,7 @@
 //! | `events/` | the events that become notifications |
 //! | `links/`, `qdevice/`, `ssh_keys/` | `LinkService`, `QdeviceService`, `SshKeyService` |
 //! | `nodes/` | `NodeService`: renames a node, or changes its addresses |
-//! | `restore/`, `evacuate/` | `RestoreService`, `EvacuationService` |
+//! | `restore/`, `evacuate/` | `RestoreService` and `RecoveryService`, `EvacuationService` |
 //! | `power/`, `node_options.rs` | `PowerService`: reboot, power-off, cluster shutdown; `NodeOptionsService` |
 //! | `update/` | `UpdateService`: the rolling update |
 //! | `floating/` | `FloatingAddressService`, and the lease on the address |
@@ -64,6 +64,7 @@ use quorate_proto::{
         power_service_server::PowerServiceServer,
         procedure_service_server::ProcedureServiceServer,
         qdevice_service_server::QdeviceServiceServer,
+        recovery_service_server::RecoveryServiceServer,
         restore_service_server::RestoreServiceServer,
         ssh_key_service_server::SshKeyServiceServer,
         update_service_server::UpdateServiceServer,
@@ -220,6 +221,7 @@ struct ProcedureServices {
     qdevice: qdevice::Qdevice,
     ssh_keys: ssh_keys::SshKeys,
     restore: restore::Service,
+    recovery: restore::recovery::Service,
     evacuate: evacuate::Service,
 }
 
@@ -244,6 +246,7 @@ impl ProcedureServices {
                 runner.clone(),
                 node.state_dir().join("uploads"),
             ),
+            recovery: restore::recovery::Service::new(node.access.clone(), runner.clone()),
             evacuate: evacuate::Service::new(&node.root, node.store.clone(), runner.clone()),
             runner,
         })
@@ -259,6 +262,7 @@ impl ProcedureServices {
             .service(QdeviceServiceServer::new(self.qdevice.clone()))
             .service(SshKeyServiceServer::new(self.ssh_keys.clone()))
             .service(RestoreServiceServer::new(self.restore.clone()))
+            .service(RecoveryServiceServer::new(self.recovery.clone()))
             .service(EvacuationServiceServer::new(self.evacuate.clone()))
     }
 
@@ -270,6 +274,7 @@ impl ProcedureServices {
         self.qdevice.resume();
         self.ssh_keys.resume();
         self.restore.resume();
+        self.recovery.resume();
         self.evacuate.resume();
     }
 }

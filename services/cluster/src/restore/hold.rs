@@ -61,6 +61,11 @@ impl Hold {
         content(snapshot, IMPORT_HOLD).map_or_else(|| Ok(Self::default()), Self::parse)
     }
 
+    /// Whether it has the `onboot` flag of a guest.
+    pub(super) fn has_onboot(&self, vmid: u32) -> bool {
+        self.onboot.contains_key(&vmid)
+    }
+
     /// One phrase per setting.
     pub(crate) fn items(&self) -> Vec<String> {
         let ha = self.ha.keys().map(|vmid| format!("HA of guest {vmid}"));
@@ -272,7 +277,8 @@ impl Jobs {
     }
 }
 
-fn text(snapshot: &Snapshot, path: &str) -> String {
+/// A file's text; empty if it is missing.
+pub(super) fn text(snapshot: &Snapshot, path: &str) -> String {
     String::from_utf8_lossy(content(snapshot, path).unwrap_or_default()).into_owned()
 }
 
@@ -281,7 +287,7 @@ fn resulting(path: &str, backup: &Snapshot, current: &Snapshot, selection: &Sele
     text(if selection.contains(path) && backup.contains_key(path) { backup } else { current }, path)
 }
 
-fn put(snapshot: &mut Snapshot, path: &str, text: String) {
+pub(super) fn put(snapshot: &mut Snapshot, path: &str, text: String) {
     snapshot.insert(path.to_owned(), Entry { node: Node::File(text.into()), version: 0, modified: 0 });
 }
 

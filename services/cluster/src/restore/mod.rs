@@ -14,6 +14,7 @@
 //! | `pending.rs` | plans that wait for `ApplyRestore` |
 //! | `apply.rs` | the procedure that commits a plan |
 //! | `backup.rs` | snapshots of the local store |
+//! | `recovery/` | the recovery of a lost cluster from a `restic` storage |
 
 mod apply;
 pub mod backup;
@@ -22,6 +23,7 @@ mod hold;
 mod identity;
 mod pending;
 mod plan;
+pub mod recovery;
 mod service;
 mod upload;
 

@@ -27,7 +27,7 @@ use super::{
     identity,
     pending::Pending,
     plan::{Change, Plan, Selection},
-    upload,
+    recovery, upload,
 };
 use crate::{
     error::{Error, Result},
@@ -151,6 +151,7 @@ impl RestoreService for Service {
         let store = Store::from(self.store.clone()).as_user(&caller::of(&request));
         let dry_run = request.get_ref().dry_run;
         if !dry_run {
+            self.runner.check_unlocked(recovery::LOCK)?;
             self.wait_until_idle().await?;
             // A linearizable read brings this replica up to date.
             store.read(IMPORT_HOLD).await?;
