@@ -178,7 +178,7 @@ async fn long_a_tenant_uses_only_the_backups_of_their_present_guest() {
     }
     let lab = Lab::cluster(1).await;
     let node = lab.node(1);
-    let _vault = Vault::in_directory(node).await;
+    let vault = Vault::in_directory(node).await;
     for vmid in [100, 101] {
         qm_line(node, &format!("create {vmid} --scsi0 local:0.001")).await;
         ok(node, &format!("vzdump {vmid} --storage vault")).await;
@@ -201,6 +201,7 @@ async fn long_a_tenant_uses_only_the_backups_of_their_present_guest() {
         let id = backup["volid"].as_str().unwrap();
         [
             format!("GET vzdump/extractconfig?volume={id}"),
+            format!("POST qemu/100/restore_disk disk=scsi0 storage=local archive={id}"),
             format!("POST qemu vmid=100 force=1 storage=local archive={id}"),
             format!("PUT storage/vault/content/{id} notes=mine"),
             format!("DELETE storage/vault/content/{id}"),
@@ -215,6 +216,28 @@ async fn long_a_tenant_uses_only_the_backups_of_their_present_guest() {
     }
     let ids = |backups: &[Value]| Vec::from_iter(backups.iter().map(|backup| backup["volid"].clone()));
     assert_eq!(ids(&backups(node).await), ids(&foreign));
+    assert!(rest(node, &token, "POST storage/vault/check").await.unwrap_err().starts_with("status 403"));
+
+    // The tenant's logs name no damaged repository of another guest, or of an earlier one.
+    let damaged = [vault.repositories("qemu-100").remove(0), vault.repositories("qemu-101").remove(0)];
+    for repository in &damaged {
+        fs::write(repository.join("snapshots").join("0".repeat(64)), "damaged").unwrap();
+    }
+    let prune = "DELETE storage/vault/prunebackups?vmid=100&prune-backups=keep-last%3D1";
+    ok(node, "pvesm set vault --prune-backups keep-last=1").await;
+    for call in ["POST vzdump vmid=100 storage=vault", prune] {
+        let upid = request(node, &token, call).await.unwrap();
+        let path = format!("GET tasks/{}", upid.as_str().unwrap());
+        let outcome = wait::until("the task has ended", async || {
+            let status = request(node, &token, &format!("{path}/status")).await.unwrap();
+            status["exitstatus"].as_str().map(str::to_owned).ok_or_else(|| status.to_string())
+        })
+        .await;
+        let log = request(node, &token, &format!("{path}/log")).await.unwrap().to_string();
+        let is_named =
+            |repository: &std::path::PathBuf| log.contains(repository.file_name().unwrap().to_str().unwrap());
+        assert!(outcome == "OK" && !damaged.iter().any(is_named), "{call}: {outcome}: {log}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
