@@ -188,6 +188,7 @@ export function JobDialog({ kind, job, saved, close }: JobDialogProps) {
     },
     fields: ({ reason, message }) =>
       ({ JOB_EXISTS: "id", STORAGE_UNKNOWN: "storage", POOL_UNKNOWN: "pool" })[reason] ??
+      (message.includes("copy-to") ? "copyTo" : undefined) ??
       (message.includes("invalid schedule") ? "schedule" : message.includes("mailto") ? "mailto" : undefined),
     submit: async (values) => {
       const warnings = await (job ? updateJob(job, values) : addJob(values, generatedId));
@@ -197,6 +198,10 @@ export function JobDialog({ kind, job, saved, close }: JobDialogProps) {
   });
   const { selection, excluded, retention } = form.values;
   const mails = form.values.notificationMode !== "notification-system";
+  const isRestic = (wanted: string) => usable.some(({ name, type }) => name === wanted && type === "restic");
+  const seconds = isRestic(form.values.storage)
+    ? targets.filter(({ value }) => value !== form.values.storage && isRestic(value))
+    : [];
   const picked = selection === "all" ? "excluded" : "vmids";
   const named = (all: { name: string }[], none: string) => [
     { value: "", label: none },
@@ -248,6 +253,15 @@ export function JobDialog({ kind, job, saved, close }: JobDialogProps) {
           />
         )}
       </FieldRow>
+      {isBackup && (seconds.length > 0 || form.values.copyTo) && (
+        <SelectField
+          form={form}
+          name="copyTo"
+          label="Copy to"
+          options={[{ value: "", label: "No second storage" }, ...seconds]}
+          hint="That storage's own retention applies to the copies."
+        />
+      )}
       <FieldGroup title="Guests">
         <FieldRow>
           <SelectField

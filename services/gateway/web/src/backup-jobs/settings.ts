@@ -19,6 +19,8 @@ export type JobValues = Counts & {
   pool: string;
   node: string;
   storage: string;
+  /** The second storage, which gets a copy of each backup. */
+  copyTo: string;
   mode: string;
   compress: string;
   /** `storage` (its policy), `all` (keep everything) or `counts`. */
@@ -79,6 +81,7 @@ export function valuesOf(settings: Settings, kind: Kind = "backup"): JobValues {
     vmids: items(vmid),
     excluded: items(exclude),
     retention: policy ? (Object.values(counts).some(Boolean) ? "counts" : "all") : DEFAULTS[kind].retention,
+    copyTo: settings["copy-to"] ?? "",
     notes: settings["notes-template"] ?? "",
     mailto: settings.mailto ?? "",
     mailWhen: settings.mailnotification ?? DEFAULTS[kind].mailWhen,
@@ -116,6 +119,7 @@ export function settingsOf(values: JobValues): Settings {
       ? { "prune-snapshots": policyOf(values), vmstate: values.withMemory ? "1" : "" }
       : {
           ...{ storage, mode, compress, bwlimit },
+          "copy-to": values.copyTo,
           "prune-backups": policyOf(values),
           "notes-template": values.notes.trim(),
           protected: values.protected ? "1" : "",

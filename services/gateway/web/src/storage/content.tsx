@@ -3,6 +3,7 @@ import "./storage.css";
 
 import { useEffect, useState } from "preact/hooks";
 
+import { ArchiveService } from "../../gen/quorate/guest/v1/archive_pb.js";
 import { type Content, ContentService } from "../../gen/quorate/guest/v1/storage_pb.js";
 import { StorageResource_State as State } from "../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../api/client.js";
@@ -12,7 +13,7 @@ import { can, canSomewhere, mayActAsRoot } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
 import { findGuest, type StorageProps } from "../state/resources.js";
 import { href, route } from "../state/router.js";
-import { runTask } from "../tasks/start.js";
+import { runTask, startTask } from "../tasks/start.js";
 import { isActive, tasks } from "../tasks/store.js";
 import {
   Badge,
@@ -190,12 +191,27 @@ function Volumes({ storage, type }: StorageProps & { type: string }) {
   const uploads = transfers.value.filter(
     (transfer) => transfer.storage === name && (storage.shared || transfer.node === node),
   );
+  const check = () =>
+    void confirm({
+      title: `Check the backups on ${name}?`,
+      body: "All their data is read back, which can take hours. Backups continue meanwhile.",
+      action: "Check",
+      run: () =>
+        startTask(`Check the backups on ${name}`, (options) =>
+          client(ArchiveService, node).checkBackups({ storage: name }, options),
+        ),
+    });
   const what = (CONTENT[type] ?? type).replace(/^[A-Z][a-z]/, (start) => start.toLowerCase());
   return (
     <>
       <div class="toolbar">
         <Filter what={what} value={filter} onInput={setFilter} />
         <span class="spacer" />
+        {storage.type === "restic" && can(path, "Datastore.Allocate") && (
+          <Button icon="shield" disabled={readOnly.value} onClick={check}>
+            Check now
+          </Button>
+        )}
         {content && can(`/nodes/${node}`, "Sys.AccessNetwork") && (
           <Button icon="download" onClick={() => add("url")}>
             Download from URL

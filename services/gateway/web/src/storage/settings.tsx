@@ -74,6 +74,7 @@ function valuesOf(definition: StorageDefinition) {
       [],
     comment: settings.get("comment") ?? "",
     format: settings.get("format") ?? "",
+    check: settings.get("check-schedule") ?? "",
     limit: parseProperties(settings.get("bwlimit") ?? "").get("migration") ?? "",
     ...(Object.fromEntries(PERIODS.map((period) => [period, kept.get(`keep-${period}`) ?? ""])) as Retention),
   };
@@ -117,6 +118,7 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
         content: changed("content") && values.content.join(","),
         comment: changed("comment") && values.comment.trim(),
         format: changed("format") && values.format,
+        "check-schedule": changed("check") && values.check.trim(),
         bwlimit:
           changed("limit") &&
           withProperties(settings.get("bwlimit") ?? "", { migration: values.limit && String(Number(values.limit)) }),
@@ -170,6 +172,16 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
           <FieldRow>{PERIODS.slice(3).map(keep)}</FieldRow>
           <p class="muted">If all are empty, every backup is kept. A backup job's own retention takes precedence.</p>
         </FieldGroup>
+      )}
+      {type === "restic" && (
+        <TextField
+          form={form}
+          name="check"
+          label="Read all backups back"
+          placeholder="monthly"
+          suggestions={["monthly", "sat 03:00", "never"]}
+          hint="A schedule like that of a backup job, or never"
+        />
       )}
       <CheckField
         form={form}

@@ -21,6 +21,7 @@ const LABELS: Record<string, string> = {
   pool: "Pool",
   format: "Format of new disks",
   "prune-backups": "Backup retention",
+  "check-schedule": "Check of the backups",
   bwlimit: "Bandwidth (KiB/s)",
   nodes: "Restricted to",
   comment: "Comment",

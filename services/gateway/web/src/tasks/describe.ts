@@ -27,6 +27,7 @@ const VERBS = new Map(
     unlock: "Unlock",
     migrate: "Migrate",
     restore: "Restore",
+    restoredisk: "Restore a disk into",
     destroy: "Delete",
   }),
 );
@@ -45,6 +46,7 @@ const TITLES = new Map(
     imgcopy: "Upload a file",
     download: "Download $",
     prunebackups: "Prune the backups on $",
+    backupcheck: "Check the backups on $",
     imgdel: "Delete a volume on $",
     hastart: "HA request: start $",
     hastop: "HA request: stop $",

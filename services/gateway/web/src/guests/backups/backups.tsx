@@ -11,7 +11,7 @@ import {
 import { client } from "../../api/client.js";
 import { errorText } from "../../api/errors.js";
 import { can, canGuest } from "../../state/permissions.js";
-import { type GuestProps, storages } from "../../state/resources.js";
+import { type GuestProps, isContainer, storages } from "../../state/resources.js";
 import { href } from "../../state/router.js";
 import { runTask } from "../../tasks/start.js";
 import { tasks } from "../../tasks/store.js";
@@ -36,6 +36,7 @@ import {
 import { unchangeable } from "../actions/rules.js";
 import { BackupDialog } from "./backup.js";
 import { RestoreDialog } from "./restore.js";
+import { RestoreDiskDialog } from "./restore-disk.js";
 
 interface Backup {
   storage: StorageResource;
@@ -131,6 +132,24 @@ export function GuestBackups({ guest }: GuestProps) {
       >
         Restore<span class="sr-only"> the backup of {when(timeOf(backup))}</span>
       </Button>{" "}
+      {!isContainer(guest) && backup.content.volumeId.includes(".vma") && canGuest(guest, "VM.Config.Disk") && (
+        <Button
+          small
+          kind="ghost"
+          icon="storage"
+          label={`Add a disk from the backup of ${when(timeOf(backup))}`}
+          disabled={
+            backup.storage.shared || backup.storage.node === guest.node
+              ? unchangeable(guest)
+              : `Only ${backup.storage.node} has this backup.`
+          }
+          onClick={() =>
+            void openDialog((close) => (
+              <RestoreDiskDialog guest={guest} archive={backup.content.volumeId} close={close} />
+            ))
+          }
+        />
+      )}{" "}
       <Button
         small
         kind="ghost"
@@ -169,7 +188,7 @@ export function GuestBackups({ guest }: GuestProps) {
       title: "Actions",
       hideTitle: true,
       cell: (backup) => mayUse(backup) && actions(backup),
-      width: 160,
+      width: 200,
       align: "right",
     },
   ];

@@ -1,0 +1,1 @@
+import{a}from"./chunk-CNKSP2QG.js";import"./chunk-3ONPTHAD.js";import"./chunk-TKLY3UWY.js";import"./chunk-6VMDWJJV.js";import"./chunk-XAHSAGGQ.js";import"./chunk-AOAWI4E3.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as HaBadge};

@@ -1,1 +1,0 @@
-import{a}from"./chunk-FLK46NJ7.js";import"./chunk-AOGODYTE.js";import"./chunk-3YJTU3VB.js";import"./chunk-6VMDWJJV.js";import"./chunk-XAHSAGGQ.js";import"./chunk-AOAWI4E3.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as HaBadge};

@@ -1,1 +1,0 @@
-import{j as s,n as i}from"./chunk-AOGODYTE.js";import{j as e,r}from"./chunk-XAHSAGGQ.js";function P({guest:n,brief:p}){let o=i(n),[t,a]=s(o);return e(r,{tone:t,children:!o||p&&t==="good"?"HA":`HA: ${a.toLowerCase()}`})}export{P as a};
