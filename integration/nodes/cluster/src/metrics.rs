@@ -23,6 +23,14 @@ impl Page {
     /// # Errors
     /// In words, what failed.
     pub async fn of(node: &Node) -> Result<Self, String> {
+        Ok(Self(Self::text_of(node).await?.lines().filter_map(sample).collect()))
+    }
+
+    /// The same as text, which also describes each metric.
+    ///
+    /// # Errors
+    /// In words, what failed.
+    pub async fn text_of(node: &Node) -> Result<String, String> {
         let address = SocketAddr::new(node.address(), PORT);
         let read = tokio::time::timeout(ANSWER, get(address)).await;
         let answer =
@@ -32,7 +40,7 @@ impl Page {
         if !status.contains(" 200 ") {
             return Err(format!("{address} answered: {status}"));
         }
-        Ok(Self(body.lines().filter_map(sample).collect()))
+        Ok(body.to_owned())
     }
 
     /// The value of one sample, such as `quorum_quorate{daemon="quorumd"}`.
@@ -46,11 +54,6 @@ impl Page {
     pub fn sum(&self, parts: &[&str]) -> f64 {
         let samples = self.0.iter().filter(|(name, _)| parts.iter().all(|part| name.contains(part)));
         samples.map(|(_, value)| value).sum()
-    }
-
-    /// The names of all samples, without labels.
-    pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(|sample| sample.split('{').next().unwrap_or(sample))
     }
 }
 

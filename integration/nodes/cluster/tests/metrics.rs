@@ -1,14 +1,7 @@
-//! A node's page of metrics has exactly the names that `docs/reference/metrics.md` tells, and shows a write and
-//! the loss of nodes.
-
-use std::{collections::BTreeSet, fs, path::Path};
+//! A node's page of metrics shows its daemons, a write and the loss of nodes.
 
 use cluster_tests::{Lab, cli, metrics::Page, scenarios, wait};
 use playground::Node;
-
-/// Documented, but on a page only while it is so.
-const ONLY_WHEN_IT_HAPPENS: [&str; 2] =
-    ["gateway_removed_node_transmitting", "ha_unprotected_timestamp_seconds"];
 
 async fn page(node: &Node) -> Page {
     wait::until("the page of metrics", async || Page::of(node).await).await
@@ -25,87 +18,19 @@ async fn shows(node: &Node, expected: &[(&str, f64)]) {
     .await;
 }
 
-/// The names of the first column of the documentation's table, braces expanded, labels cut.
-fn documented() -> BTreeSet<String> {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let text =
-        fs::read_to_string(here.join("../../../docs/reference/metrics.md")).expect("the page is there");
-    let (_, text) = text.split_once("\n## Metrics\n").expect("the section is there");
-    let rows = text.lines().filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
-    // The table of alerts has its own test.
-    let rows = rows.filter(|cell| !cell.starts_with("Quorate"));
-    let names = rows.flat_map(|cell| cell.split(", ").map(|name| name.trim_matches('`').to_owned()));
-    names
-        .flat_map(|name| {
-            expanded(name.strip_suffix('}').map_or(&*name, |name| &name[..name.rfind('{').unwrap_or(0)]))
-        })
-        .collect()
-}
-
-/// The names of the metrics that have samples only for a guest, as the sources register them.
-fn of_guests() -> Vec<String> {
-    let source = |path: &str| {
-        let guest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../services/guest");
-        fs::read_to_string(guest.join(path)).expect("the source is there")
-    };
-    let (usage, jobs) = (source("usage/src/metrics.rs"), source("replication/src/jobs/metrics.rs"));
-    let table = usage.lines().skip_while(|line| !line.starts_with("const GUEST"));
-    let rows = table.take_while(|line| *line != "];");
-    let rows = rows.filter_map(|line| line.trim().strip_prefix("(\"")?.split_once('"'));
-    let usage = rows.map(|(name, rest)| {
-        format!("usage_guest_{name}{}", if rest.starts_with(", Counter") { "_total" } else { "" })
-    });
-    let jobs = jobs.split(".register(\"").skip(1).filter_map(|rest| rest.split('"').next());
-    usage.chain(jobs.map(|name| format!("guest_replication_{name}"))).collect()
-}
-
-/// `a_{b,c}_d` is `a_b_d` and `a_c_d`.
-fn expanded(name: &str) -> Vec<String> {
-    let Some((head, rest)) = name.split_once('{') else { return vec![name.to_owned()] };
-    let (alternatives, tail) = rest.split_once('}').expect("a brace is closed");
-    let one = |alternative: &str| expanded(&format!("{head}{alternative}{tail}"));
-    alternatives.split(',').flat_map(one).collect()
-}
-
-/// The family of a sample: what the documentation names.
-fn family(sample: &str) -> &str {
-    ["_bucket", "_sum", "_count"].iter().find_map(|suffix| sample.strip_suffix(suffix)).unwrap_or(sample)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn scenarios_without_faults() {
     scenarios!(
         Lab::cluster(3),
         [
-            the_page_has_the_documented_names_and_no_others,
+            the_page_shows_that_the_daemons_are_up,
             a_write_is_counted_on_every_node_and_its_call_on_the_one_that_was_asked,
         ]
     );
 }
 
-async fn the_page_has_the_documented_names_and_no_others(lab: &Lab) {
-    let page = wait::until("the failover capacity and the findings are known", async || {
-        let page = page(lab.node(1)).await;
-        let is_computed = ["ha_failover_unplaced_guests", "quorate_health_findings_by_id"]
-            .iter()
-            .all(|late| page.names().any(|name| family(name) == *late));
-        is_computed.then_some(page).ok_or("the metric is missing")
-    })
-    .await;
-    let mut seen: BTreeSet<String> = page.names().map(|sample| family(sample).to_owned()).collect();
-    // No guest exists here.
-    seen.extend(of_guests());
-    let mut documented = documented();
-    documented.retain(|name| !ONLY_WHEN_IT_HAPPENS.contains(&name.as_str()));
-    assert!(documented.len() > 20, "the table was read: {documented:?}");
-    documented.insert("quorate_daemon_up".to_owned());
-
-    let missing: Vec<_> = documented.difference(&seen).collect();
-    let untold: Vec<_> = seen.difference(&documented).collect();
-    assert!(
-        missing.is_empty() && untold.is_empty(),
-        "documented, not there: {missing:?}; not documented: {untold:?}"
-    );
+async fn the_page_shows_that_the_daemons_are_up(lab: &Lab) {
+    let page = page(lab.node(1)).await;
     for daemon in ["membershipd", "quorumd", "configd", "clusterd", "gatewayd"] {
         let up = format!("quorate_daemon_up{{daemon=\"{daemon}\"}}");
         assert_eq!(page.value(&up), Some(1.0), "{daemon}");

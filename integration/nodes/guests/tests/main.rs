@@ -39,6 +39,7 @@ mod life_cycle;
 mod link_local;
 mod linux;
 mod maintenance;
+mod metrics_reference;
 mod migration;
 mod moves;
 mod networks;
