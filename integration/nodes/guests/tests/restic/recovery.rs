@@ -114,7 +114,7 @@ async fn three_nodes_are_destroyed_with_their_disks_and_one_command_brings_back_
     assert_eq!(setting(first, "100", "smbios1").await, uuid);
     assert!(ok(first, "pvecm cfg get user.cfg").await.contains("/vms/100:al@pve"));
     for path in ["replication.cfg", "priv/quorate/replication/sync/101.json"] {
-        assert!(!cli::pvecm(first, &["cfg", "get", path]).await.ok, "{path}");
+        assert!(!run(first, "pvecm", &["cfg", "get", path]).await.ok, "{path}");
     }
 
     assert_eq!([status(first, "100").await, setting(first, "100", "onboot").await], ["stopped", "0"]);

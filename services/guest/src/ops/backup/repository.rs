@@ -34,7 +34,7 @@ pub(super) async fn for_backup(
 pub(super) fn names_of(record: &Creation, vmid: Vmid) -> Vec<String> {
     let names =
         |identity| [GuestKind::Container, GuestKind::Vm].map(|kind| repository_name(kind, vmid, identity));
-    identity(record).map(names).into_iter().flatten().collect()
+    record.identity().map(names).into_iter().flatten().collect()
 }
 
 /// Whether a backup is of the guest that a record describes.
