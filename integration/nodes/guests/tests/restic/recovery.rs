@@ -76,6 +76,7 @@ async fn three_nodes_are_destroyed_with_their_disks_and_one_command_brings_back_
     create(second, "101", &[]).await;
     containers::create(third, "102", &["--unprivileged", "1", "--onboot", "1"]).await;
     containers::pct(third, &["start", "102"]).await;
+    ok(third, "pct exec 102 -- /bin/busybox --install -s /bin").await;
     containers::sh(third, "102", "echo kept >/file").await;
     for line in [
         "qm start 100",
