@@ -47,7 +47,11 @@ fn table(page: &str) -> String {
         let kind =
             family.lines().find_map(|line| line.strip_prefix("# TYPE ")?.rsplit(' ').next()).expect("a type");
         let sample = family.lines().skip(1).find(|line| !line.starts_with('#')).unwrap_or_default();
-        let suffix = if kind == "counter" { "_total" } else { "" };
+        let suffix = match kind {
+            "counter" => "_total",
+            "info" => "_info",
+            _ => "",
+        };
         rows.insert(format!("{name}{suffix}{}", labels(sample)), (kind, help.trim_end_matches('.')));
     }
     let rows = rows.iter().map(|(name, (kind, help))| format!("| `{name}` | {kind} | {help}. |\n"));
