@@ -103,9 +103,11 @@ impl<'a> Storage<'a> {
     }
 
     pub(crate) fn repository(&self, name: &str) -> Result<Repository> {
-        let missing =
-            || ErrorKind::NotFound.error(format!("{} has no repository {name}", self.keys.target.place));
-        Ok(self.keys.open(name)?.ok_or_else(missing)?.repository)
+        if let Some(opened) = self.keys.open(name)? {
+            return Ok(opened.repository);
+        }
+        self.keys.require_config(name)?;
+        Err(ErrorKind::NotFound.error(format!("{} has no repository {name}", self.keys.target.place)))
     }
 
     /// Opens a repository for a new backup, after creating it and entering it in the catalog as needed.
@@ -304,13 +306,19 @@ impl Keys<'_> {
 
     /// Prepares a repository that has no `config`. A new key must never hide existing backups.
     fn begin(&self, name: &str) -> Result<()> {
+        self.require_config(name)?;
+        self.backend.create(name)
+    }
+
+    /// Fails if a repository has snapshots but has lost its `config`.
+    fn require_config(&self, name: &str) -> Result<()> {
         if !self.backend.list(name, Kind::Snapshot)?.is_empty() && self.open(name)?.is_none() {
             let place = &self.target.place;
             return Err(ErrorKind::Damaged.error(format!(
                 "{name} in {place} has snapshots, but no file config; restore that file, or move the repository away"
             )));
         }
-        self.backend.create(name)
+        Ok(())
     }
 
     /// Stores `config`, which completes a repository.

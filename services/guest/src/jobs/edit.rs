@@ -2,6 +2,7 @@
 
 use quorate_client::Priority;
 use quorate_formats::{
+    access::Privilege::DatastoreAllocate,
     jobs::{self, COPY_TO, Kind},
     settings::excerpt,
     syntax::{
@@ -13,7 +14,7 @@ use quorate_proto::guest::v1::{ConfigEntry, SetBackupJobRequest, SetBackupJobRes
 
 use super::view::pool_members;
 use crate::{
-    checks::access::Access,
+    checks::{access::Access, privileges},
     error::Error,
     guests::{Guests, job_file::change_jobs},
     ops::backup::{copy, plan::ROOT_KEYS},
@@ -42,20 +43,30 @@ pub(crate) async fn set_job(
     for ConfigEntry { key, value } in request.entries.iter().filter(|entry| !entry.value.is_empty()) {
         match key.as_str() {
             "storage" if kind == Kind::Backup => drop(guests.storages.storage_entry(value).await?),
-            COPY_TO if kind == Kind::Backup => {
-                let first =
-                    request.entries.iter().find(|entry| entry.key == "storage" && !entry.value.is_empty());
-                copy::check_storages(
-                    guests,
-                    [first.map_or(value, |entry| &entry.value).as_str(), value.as_str()],
-                )
-                .await?;
-            }
             "pool" => drop(pool_members(guests, value).await?),
             _ => {}
         }
     }
-    change_jobs(guests, &request.digest, |text| set(text, kind, &request, access)).await?;
+    let storages = guests.storages.storage_config().await?;
+    let permissions = if access == Access::Full { None } else { Some(privileges::current(guests).await?) };
+    let change = |text: &str| {
+        let text = set(text, kind, &request, access)?;
+        // The gateway sees only the request, which need not name the job's second storage.
+        let file = section::parse(&text).map_err(Error::JobConfig)?;
+        let job = file.iter().find(|job| job.kind == kind.section() && job.name == request.id);
+        if let Some(job) = job.filter(|job| job.flag("enabled", true))
+            && let Some((first, second)) = job.get("storage").zip(job.get(COPY_TO))
+        {
+            let path = privileges::storage_path(second);
+            if permissions.as_ref().is_some_and(|own| !own.has(&path, DatastoreAllocate)) {
+                let remedy = "ask the administrator of that storage";
+                return Err(privileges::missing("a job with a copy", &path, DatastoreAllocate, remedy));
+            }
+            copy::check_storages(&storages, [first, second])?;
+        }
+        Ok::<_, Error>(text)
+    };
+    change_jobs(guests, &request.digest, change).await?;
     let findings = request.entries.iter().filter(|entry| !entry.value.is_empty());
     let findings = findings.flat_map(|entry| kind.schema().keys.check(&entry.key, &entry.value));
     let warnings: Vec<String> = findings.map(|finding| finding.to_string()).collect();

@@ -156,7 +156,11 @@ async fn long_a_damaged_pack_that_a_backup_finds_is_a_finding_until_it_is_repair
     clears(node, "BACKUP_DAMAGED", "qemu-100-").await;
     assert_restores(node, &backup, "101", &model.0).await;
 
-    // A repository that was deleted is reported once.
+    // A repository that was deleted is reported once, but one that has lost only a file stays damaged.
+    fs::remove_file(repository.join("config")).unwrap();
+    for _ in 0..2 {
+        assert!(!run(node, "pvesm", &["check", "vault", "--vmid", "100"]).await.ok);
+    }
     fs::remove_dir_all(&repository).unwrap();
     assert!(!run(node, "pvesm", &["check", "vault"]).await.ok);
     assert!(ok(node, "pvesm check vault").await.contains("has been removed"));
@@ -177,6 +181,8 @@ async fn long_a_second_storage_catches_up_keeps_its_own_retention_and_fails_no_b
     let mut model = Model::attach(node, "raw").await;
     let job = "create /cluster/backup --id two --vmid 100 --storage near --schedule *:*:0/2 --copy-to";
     assert!(!run(node, "pvesh", &Vec::from_iter(job.split(' ').chain(["local"]))).await.ok);
+    ok(node, "pvesm add restic twin --repository /near/ --password another-one").await;
+    assert!(!run(node, "pvesh", &Vec::from_iter(job.split(' ').chain(["twin"]))).await.ok);
     ok(node, &format!("pvesh {job} vault")).await;
     wait::until("the job has copied a backup", async || backups(node).await.pop().ok_or("there is none"))
         .await;

@@ -218,6 +218,25 @@ async fn long_a_tenant_uses_only_the_backups_of_their_present_guest() {
     assert_eq!(ids(&backups(node).await), ids(&foreign));
     assert!(rest(node, &token, "POST storage/vault/check").await.unwrap_err().starts_with("status 403"));
 
+    // A job's second storage needs its privilege even if the change does not name it.
+    ok(node, "pvesm add restic far --repository /far --password another-one").await;
+    ok(
+        node,
+        "pvesh create /cluster/backup --id two --vmid 101 --schedule 2199-1-1 --storage vault --copy-to far",
+    )
+    .await;
+    let grants = ["--path / --propagate 0", "--path /storage/vault"]
+        .map(|path| format!("pvesh set /access/acl {path} --roles Administrator --users al@pve"));
+    for grant in &grants {
+        ok(node, grant).await;
+    }
+    let error =
+        request(node, &token, "PUT ../../cluster/backup/two storage=vault vmid=100").await.unwrap_err();
+    assert!(error.starts_with("status 403") && error.contains("/storage/far"), "{error}");
+    for grant in grants {
+        ok(node, &format!("{grant} --delete 1")).await;
+    }
+
     // The tenant's logs name no damaged repository of another guest, or of an earlier one.
     let damaged = [vault.repositories("qemu-100").remove(0), vault.repositories("qemu-101").remove(0)];
     for repository in &damaged {

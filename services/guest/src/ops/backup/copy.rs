@@ -6,18 +6,26 @@ use guestd_registry::task::ProgressSink;
 use guestd_volumes::Vault;
 use quorate_backup::{Backup, ErrorKind, operation::CopyTo};
 use quorate_daemon::telemetry::chain;
-use quorate_formats::{jobs::COPY_TO, storage::StorageKind};
+use quorate_formats::{
+    jobs::COPY_TO,
+    settings::excerpt,
+    storage::{StorageConfig, StorageKind},
+};
 
 use super::{archives::parse_retention, retention};
 use crate::{error::Error, guests::Guests};
 
-/// Fails unless both storages of a backup that is to be copied have the type `restic`.
-pub(crate) async fn check_storages(guests: &Guests, names: [&str; 2]) -> Result<(), Error> {
-    for name in names {
-        if guests.storages.storage_entry(name).await?.kind() != StorageKind::Restic {
-            let reason = format!("both storages must have the type restic, which '{name}' does not");
-            return Err(Error::invalid(COPY_TO, reason));
-        }
+/// Fails unless a backup can be copied between these two storages.
+pub(crate) fn check_storages(storages: &StorageConfig, names: [&str; 2]) -> Result<(), Error> {
+    let place = |name: &str| {
+        let entry = storages.get(name).filter(|entry| entry.kind() == StorageKind::Restic);
+        let reason = || format!("expected two storages of the type restic, but '{}' is none", excerpt(name));
+        let entry = entry.ok_or_else(|| Error::invalid(COPY_TO, reason()))?;
+        Ok::<_, Error>(entry.settings.get("repository").map(|place| place.trim_end_matches('/').to_owned()))
+    };
+    // The second storage's retention would prune the only backups.
+    if place(names[0])? == place(names[1])? {
+        return Err(Error::invalid(COPY_TO, "both storages have the same repository; choose another one"));
     }
     Ok(())
 }
@@ -46,6 +54,7 @@ async fn copy(
     (first, second): (&Vault, &str),
     (backup, name): (&Backup, Name),
 ) -> Result<Vault, Error> {
+    check_storages(&guests.storages.storage_config().await?, [first.name(), second])?;
     let (second, repository) = (checks::vault(guests, second).await?, &backup.reference.repository);
     let keep =
         second.storage.entry.settings.get("prune-backups").map(|text| parse_retention(text)).transpose()?;
@@ -56,19 +65,20 @@ async fn copy(
     let mut missed = first.survey_repositories(repository.clone()).await?.0;
     missed
         .retain(|one| one.backup.time < backup.time && newest.is_none_or(|newest| newest < one.backup.time));
-    let missed = Vec::from_iter(missed.into_iter().map(|one| one.backup.reference.id));
+    let mut ids = Vec::from_iter(missed.into_iter().map(|one| one.backup.reference.id));
+    ids.push(backup.reference.id.clone());
     let mut damage = None;
-    for (ids, is_new) in [(missed, false), (vec![backup.reference.id.clone()], true)] {
-        if ids.is_empty() {
-            continue;
-        }
-        let request =
-            CopyTo { repository: repository.clone(), ids: Some(ids), destination: second.target.clone() };
+    for id in ids {
+        let is_new = id == backup.reference.id;
+        let request = CopyTo {
+            repository: repository.clone(),
+            ids: Some(vec![id]),
+            destination: second.target.clone(),
+        };
         match second.storage.watch(Box::pin(first.request(request))).await?? {
-            // A damaged old backup must not keep every later one from being copied.
-            Err(error) if !is_new && matches!(error.kind, ErrorKind::Damaged | ErrorKind::Host) => {
-                damage = Some(error)
-            }
+            // An old backup that is damaged or has just been deleted must not keep the later ones from being copied.
+            Err(error) if !is_new && error.kind == ErrorKind::NotFound => {}
+            Err(error) if !is_new && error.kind == ErrorKind::Damaged => damage = Some(error),
             copied => copied.map_err(|error| second.failed(error))?,
         }
     }

@@ -149,7 +149,7 @@ impl Backup<'_> {
             return Box::pin(self.save(&vault)).await;
         }
         if let Some((first, second)) = self.job.plan.storage().zip(self.job.plan.get(COPY_TO)) {
-            copy::check_storages(guests, [first, second]).await?;
+            copy::check_storages(&guests.storages.storage_config().await?, [first, second])?;
         }
         let destination = destination(guests, &self.job.plan).await?;
         let compression = self.job.plan.method().compression;
