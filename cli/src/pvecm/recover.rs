@@ -72,28 +72,19 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         password: password(args.password_file.as_deref()).await?,
     };
     let mut service = RecoveryServiceClient::new(client.channel());
-    let request = PlanRecoveryRequest { source: Some(source.clone()) };
-    let plan =
-        service.plan_recovery(client.with_new_deadline().slow_request(request, SURVEY_TIMEOUT)).await?;
-    let plan = plan.into_inner();
-    plan.warnings.iter().for_each(|warning| warn(printable(warning)));
-    if args.dry_run {
-        let document = json!({
-            "config": plan.config.as_ref().map(config_json),
-            "others": Vec::from_iter(plan.others.iter().map(config_json)),
-            "restores_config": plan.restores_config,
-            "replaced": plan.replaced,
-            "guests": guests_json(&plan.guests),
-        });
-        let others = plan.others.iter().map(|other| format!("other:     {}\n", config_text(other)));
-        return out.answer(&document, || others.collect::<String>() + &plan_text(&plan));
-    }
-    if !args.force {
+    if args.dry_run || !args.force {
+        let request =
+            client.slow_request(PlanRecoveryRequest { source: Some(source.clone()) }, SURVEY_TIMEOUT);
+        let plan = service.plan_recovery(request).await?.into_inner();
+        plan.warnings.iter().for_each(|warning| warn(printable(warning)));
+        if args.dry_run {
+            return print_plan(&plan, out);
+        }
         confirm(format!("{}Restore this? (yes/no): ", plan_text(&plan))).await?;
+        source.config_id = plan.config.unwrap_or_default().id;
     }
-    source.config_id = plan.config.unwrap_or_default().id;
     let request = RecoverRequest { source: Some(source), storage: args.storage.unwrap_or_default() };
-    let started = service.recover(client.with_new_deadline().slow_request(request, SURVEY_TIMEOUT)).await?;
+    let started = service.recover(client.slow_request(request, SURVEY_TIMEOUT)).await?;
     let id = started.into_inner().procedure_id;
     let RecoveryResult { guests } = procedure::follow_or_cancel(client, &id, procedure::print_event).await?;
     out.answer(&json!({ "guests": guests_json(&guests) }), || guests_text(&guests))?;
@@ -115,6 +106,18 @@ async fn password(file: Option<&Path>) -> Result<String, Error> {
         Error::invalid(format!("the password requires --password-file or a terminal: {error}"))
     };
     blocking(move || rpassword::prompt_password("Password: ").map_err(no_terminal)).await
+}
+
+fn print_plan(plan: &PlanRecoveryResponse, out: &mut Output<'_>) -> Result<(), Error> {
+    let document = json!({
+        "config": plan.config.as_ref().map(config_json),
+        "others": Vec::from_iter(plan.others.iter().map(config_json)),
+        "restores_config": plan.restores_config,
+        "replaced": plan.replaced,
+        "guests": guests_json(&plan.guests),
+    });
+    let others = plan.others.iter().map(|other| format!("other:     {}\n", config_text(other)));
+    out.answer(&document, || others.collect::<String>() + &plan_text(plan))
 }
 
 fn config_json(config: &SavedConfig) -> Value {

@@ -80,8 +80,7 @@ async fn three_nodes_are_destroyed_with_their_disks_and_one_command_brings_back_
     containers::sh(third, "102", "echo kept >/file").await;
     for line in [
         "qm start 100",
-        "ha-manager add vm:101 --state stopped",
-        "pvesr create-local-job 101-0 hp3 --mode sync",
+        "ha-manager add vm:101 --state stopped --replica hp3",
         "pvesh create /access/users --userid al@pve",
         "pvesh set /access/acl --path /vms/100 --roles PVEVMAdmin --users al@pve",
     ] {
@@ -104,7 +103,7 @@ async fn three_nodes_are_destroyed_with_their_disks_and_one_command_brings_back_
     lab.form().await;
     let (states, output) = recover(lab.node(2), &line).await;
     assert_eq!(states, ["100 restored", "101 restored", "102 restored"], "{output}");
-    assert!(output.contains("create these jobs again: 101-0"), "{output}");
+    assert!(output.contains("or pvesr: 101-0"), "{output}");
     lab.settled(&lab.all()).await;
     let (first, second, third) =
         (owner(&lab, "100").await, owner(&lab, "101").await, owner(&lab, "102").await);

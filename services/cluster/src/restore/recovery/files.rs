@@ -52,7 +52,10 @@ impl Successor<'_> {
         let jobs = sections(&saved, REPLICATION_CFG).unwrap_or_default();
         if !jobs.is_empty() {
             let names = Vec::from_iter(jobs.iter().map(|job| job.name.as_str())).join(", ");
-            warnings.push(format!("the guests have no replicas until you create these jobs again: {names}"));
+            warnings.push(format!(
+                "the guests have no replicas until you create their replication jobs again, with \
+                 'ha-manager set vm:VMID --replica auto' or pvesr: {names}"
+            ));
         }
         let mut dropped = Vec::new();
         saved.retain(|path, _| {

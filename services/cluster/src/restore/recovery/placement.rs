@@ -87,6 +87,11 @@ pub(super) async fn plan(
             context.warn(format!("node '{name}' gets no guest: {}", error.message()));
         }
     }
+    let has_fallback =
+        nodes.values().flatten().any(|found| found.storages.iter().any(|one| one.name == fallback));
+    if !fallback.is_empty() && !has_fallback {
+        context.warn(format!("--storage has no effect, because storage '{fallback}' does not exist"));
+    }
 
     let mut arrivals = BTreeMap::new();
     for guest in &mut survey.guests {

@@ -101,6 +101,7 @@ impl Recovery {
             let _ = env.runner.wait::<RestoreResult>(&id).await;
         }
         let mut survey = Survey::of(&env.node, &source).await?;
+        survey.warnings.iter().for_each(|warning| context.warn(warning));
         let configs = read_configs(&survey.repository, &mut survey.guests, context).await?;
         import(env, store, context, &mut survey, &configs).await?;
 

@@ -30,7 +30,7 @@ pub(super) const SCRATCH: &str = "recovery";
 pub(super) struct Repository {
     worker: Worker,
     target: Target,
-    _scratch: Scratch,
+    scratch: Scratch,
 }
 
 /// A directory that is deleted with its owner, because it holds secrets.
@@ -76,12 +76,13 @@ impl Repository {
             password: Secret(password.clone()),
             login: (!username.is_empty()).then(|| (username.clone(), Secret(access_secret.clone()))),
             proxy: None,
-            cache: directory.join("cache"),
+            // It outlasts the request, because deriving the key and listing a large repository are slow.
+            cache: directory.with_file_name("cache"),
         };
         let scratch = Scratch(directory);
         let worker =
             Worker::at(std::env::current_exe().map_err(Error::from_io)?.with_file_name("quorate-daemons"));
-        Ok(Self { worker, target, _scratch: scratch })
+        Ok(Self { worker, target, scratch })
     }
 
     /// Runs a request of the worker.
@@ -101,7 +102,7 @@ impl Repository {
             );
             Error::precondition(Reason::Archive, message)
         };
-        let output = self.target.cache.with_file_name(FILE);
+        let output = self.scratch.0.join(FILE);
         let entries = self.run(Browse { backup: backup.clone(), path: "/".to_owned() }).await;
         let entries = entries.map_err(|error| unusable(error.message().to_owned()))?;
         let limit = upload::limit(&output);
