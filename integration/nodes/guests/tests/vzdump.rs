@@ -102,6 +102,30 @@ async fn a_fragmented_disk_survives_each_compressor_which_gets_the_requested_thr
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_that_waits_for_its_bandwidth_limit_does_not_hang_qemu() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::nodes(1).await;
+    let node = lab.node(1);
+    sh(node, "head -c 8M /dev/urandom >host.raw").await;
+    create(node, "100", &["--virtio1", path(node, "host.raw").to_str().unwrap()]).await;
+    sh(node, "qm start 100").await;
+    // The first disk is read within seconds, and each MiB of the second then takes a minute.
+    sh(node, "vzdump 100 --bwlimit 16 >backup.log 2>&1 </dev/null &").await;
+    prints(node, "cat backup.log", "point-in-time snapshot").await;
+    // A pause drains all disks.
+    for _ in 0..3 {
+        counted(node, "100", 3).await;
+        for command in ["stop", "cont"] {
+            let executed = guest_tests::qmp(node, "100", command, serde_json::json!({}));
+            tokio::time::timeout(std::time::Duration::from_secs(40), executed).await.expect("QEMU responds");
+        }
+    }
+    counted(node, "100", 3).await;
+}
+
 async fn vm_streams(node: &Node) {
     // Larger than all buffers on the way.
     sh(node, "head -c 24M /dev/urandom >host.raw").await;
