@@ -1,9 +1,9 @@
 //! `pvecm recover`: a cluster is destroyed with its disks, and comes back from its backups.
 
-use std::{fs, process::Stdio};
+use std::{fs, os::unix::fs::symlink, process::Stdio};
 
 use cluster_tests::{Lab, cli, wait};
-use guest_tests::{containers, counted, create, qm_line, run, run_refused, setting, status, status_is};
+use guest_tests::{containers, counted, create, done, qm_line, run, run_refused, setting, status, status_is};
 use playground::{Node, Setup};
 use serde_json::Value;
 use tokio::{
@@ -94,6 +94,7 @@ async fn three_nodes_are_destroyed_with_their_disks_and_one_command_brings_back_
     }
     assert_eq!(backups(first).await.len(), 3, "the saved config store is not listed");
     let (line, uuid) = (recover_line(first, &vault).await, setting(first, "100", "smbios1").await);
+    let serial = setting(first, "100", "args").await;
     let (second_disk, root) = (disk(second, "101", "virtio0").await, first.root().as_path().to_owned());
     drop(lost);
     assert!(!root.exists());
@@ -123,6 +124,9 @@ async fn three_nodes_are_destroyed_with_their_disks_and_one_command_brings_back_
     for held in ["HA of guest 101", "onboot of guest 100", "onboot of guest 102", "job nightly"] {
         assert!(activated.contains(held), "{activated}");
     }
+    // The guest prints through `args`, which give access to the host.
+    assert!(output.contains("warning: guest 100: args was not restored"), "{output}");
+    done(first, &["set", "100", "--args", &serial]).await;
     qm_line(first, "start 100").await;
     counted(first, "100", 2).await;
     containers::pct(third, &["start", "102"]).await;
@@ -181,6 +185,48 @@ async fn long_a_recovery_says_what_it_cannot_restore_and_a_repetition_undoes_not
     );
     assert_eq!([setting(node, "100", "onboot").await, setting(node, "101", "onboot").await], ["1", "0"]);
     assert!(!ok(node, "pvesm status").await.contains("fast"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "adds a case to the first test"]
+async fn long_the_volumes_on_a_surviving_shared_storage_are_neither_attached_nor_changed() {
+    if !has_tools() || !containers::has_lxc() {
+        return;
+    }
+    let share = tempfile::tempdir().unwrap();
+    let lost = Lab::cluster(1).await;
+    let node = lost.node(1);
+    let vault = Vault::on_server(node, "restic").await;
+    symlink(share.path(), node.root().as_path().join("nas")).unwrap();
+    ok(node, "pvesm add dir nas --path /nas --shared 1 --content images,rootdir").await;
+    filled(node, 100, "nas").await;
+    qm_line(node, "set 100 --scsi1 nas:0.001,backup=0").await;
+    containers::create(node, "101", &["--mp0", "nas:0.016,mp=/data,backup=0"]).await;
+    ok(node, "vzdump --all --storage vault").await;
+    let line = recover_line(node, &vault).await;
+    drop(lost);
+    let mut survivors = Vec::new();
+    for vmid in ["100", "101"] {
+        for file in fs::read_dir(share.path().join("images").join(vmid)).unwrap().flatten() {
+            survivors.push((vmid, file.path(), fs::read(file.path()).unwrap()));
+        }
+    }
+    assert_eq!(survivors.len(), 3);
+
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    symlink(share.path(), node.root().as_path().join("nas")).unwrap();
+    let (states, output) = recover(node, &line).await;
+    assert_eq!(states, ["100 restored", "101 restored"], "{output}");
+    assert!(output.contains("warning: guest 100: scsi1 was not restored"), "{output}");
+    assert!(output.contains("warning: guest 101: mp0 (/data) is not in the archive"), "{output}");
+    assert_filled(&lab, 100).await;
+    let configs = ok(node, "qm config 100").await + &ok(node, "pct config 101").await;
+    for (vmid, path, data) in survivors {
+        let volume = format!("nas:{vmid}/{}", path.file_name().unwrap().display());
+        assert!(!configs.contains(&volume), "{volume}: {configs}");
+        assert!(fs::read(&path).unwrap() == data, "{volume}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
