@@ -109,11 +109,12 @@ async fn a_backup_that_waits_for_its_bandwidth_limit_does_not_hang_qemu() {
     }
     let lab = Lab::nodes(1).await;
     let node = lab.node(1);
-    sh(node, "head -c 8M /dev/urandom >host.raw").await;
-    create(node, "100", &["--virtio1", path(node, "host.raw").to_str().unwrap()]).await;
+    create(node, "100", &[]).await;
+    let disk = "var/lib/vz/images/100/vm-100-disk-0.raw";
+    sh(node, &format!("dd if=/dev/urandom of={disk} bs=1M seek=2 count=8 conv=notrunc status=none")).await;
     sh(node, "qm start 100").await;
-    // The first disk is read within seconds, and each MiB of the second then takes a minute.
-    sh(node, "vzdump 100 --bwlimit 16 >backup.log 2>&1 </dev/null &").await;
+    // The backup waits after its first part, while more data is due than a socket holds.
+    sh(node, "vzdump 100 --bwlimit 1 >backup.log 2>&1 </dev/null &").await;
     prints(node, "cat backup.log", "point-in-time snapshot").await;
     // A pause drains all disks.
     for _ in 0..3 {
