@@ -59,3 +59,36 @@ class Jobs(Case):
         page.misses("Never", within="table[aria-label='Guests of now']")
         for archive in get("/nodes/hp1/storage/shared/content --content backup --vmid 540"):
             on("hp1", f"pvesm free {archive['volid']}")
+
+    def test_a_job_copies_to_a_second_storage_which_is_checked_and_gives_a_disk_back(self):
+        page = self.page
+        for name in ["near", "far"]:
+            on("hp1", f"pvesm add restic {name} --repository /{name} --password {name}-secret --nodes hp1")
+            self.addCleanup(on, "hp1", f"pvesm remove {name}")
+        on("hp1", "pvesh create /cluster/backup --id two --schedule yearly --vmid 540 --storage near")
+        self.addCleanup(on, "hp1", "pvesh delete /cluster/backup/two")
+        self.as_root("/cluster/backup")
+        page.menu("Actions for two", "Edit")
+        page.choose("Copy to", "far (on each guest's node)")
+        page.click("Save", within=DIALOG)
+        until("the job is saved", lambda: get("/cluster/backup/two").get("copy-to") == "far")
+        page.menu("Actions for two", "Run now")
+        page.click("Run now", within=DIALOG)
+        until("the copy", lambda: get("/nodes/hp1/storage/far/content"))
+        until("the end of the backup", lambda: not get("/nodes/hp1/tasks --source active"))
+
+        page.go("/storage/hp1/far/content")
+        page.click("Check now")
+        page.click("Check", within=DIALOG)
+        [check] = until("the check", lambda: get("/nodes/hp1/tasks --typefilter backupcheck"))
+        self.assertEqual(check["status"], "OK")
+
+        on("hp1", "pvesm set near --disable 1")
+        page.go("/guest/540/backups")
+        page.misses("near on hp1", within="table[aria-label='Backups']")
+        page.point("button[aria-label^='Add a disk from the backup']")
+        page.choose("Disk in the backup", "scsi0")
+        page.fill("Attach as", "scsi1")
+        self.assertEqual(audit(page, "dialog-restore-disk", DIALOG), [])
+        page.click("Add disk", within=DIALOG)
+        until("the new disk", lambda: "scsi1: " in on("hp1", "qm config 540"))
