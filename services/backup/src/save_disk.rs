@@ -195,7 +195,8 @@ impl Reader<'_> {
     fn read(&mut self, image: &mut Image, numbers: &[usize]) -> Result<u64> {
         let (packer, meter, failed) = (self.packer, self.meter, disk_error(self.name));
         let (found, spare) = (Mutex::new(Vec::with_capacity(numbers.len())), Mutex::new(Vec::new()));
-        let (sender, receiver) = mpsc::sync_channel::<(u64, Vec<u8>)>(4);
+        let depth = (u64::from(WINDOW_BYTES) / image.chunk_bytes).max(4) as usize;
+        let (sender, receiver) = mpsc::sync_channel::<(u64, Vec<u8>)>(depth);
         let store = || {
             let new_codec = || Codec::new(&packer.repository.key);
             parallel::for_each(
@@ -211,28 +212,27 @@ impl Reader<'_> {
                 },
             )
         };
-        let depth = (u64::from(WINDOW_BYTES) / image.chunk_bytes).max(4) as usize;
         let mut fetch = |sender: mpsc::SyncSender<_>| -> Result<()> {
-            let mut numbers = numbers.iter();
-            loop {
-                while self.pipeline.reads() < depth
-                    && let Some(&number) = numbers.next()
-                {
+            // QEMU waits for its replies when it drains a disk. So nothing waits for the limit or the target while one is unread.
+            for batch in numbers.chunks(depth) {
+                for &number in batch {
+                    meter.admit(image.length(number) as u64)?;
+                }
+                for &number in batch {
                     let mut buffer = spare.lock().pop().unwrap_or_default();
                     buffer.resize(image.length(number), 0);
-                    meter.admit(buffer.len() as u64)?;
                     self.pipeline.start_read(image.offset(number), buffer).map_err(failed)?;
                 }
+                let mut received = Vec::with_capacity(batch.len());
+                while let Some(chunk) = self.pipeline.finish_read().map_err(failed)? {
+                    received.push(chunk);
+                }
                 // Sending fails only if storing has failed.
-                if self
-                    .pipeline
-                    .finish_read()
-                    .map_err(failed)?
-                    .is_none_or(|chunk| sender.send(chunk).is_err())
-                {
-                    return Ok(());
+                if received.into_iter().any(|chunk| sender.send(chunk).is_err()) {
+                    break;
                 }
             }
+            Ok(())
         };
         thread::scope(|scope| {
             let storing = scope.spawn(store);
