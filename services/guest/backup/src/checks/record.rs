@@ -13,8 +13,10 @@ use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
 
-/// The directory of the records.
-pub(super) const DIRECTORY: &str = "priv/quorate/jobs/checks";
+/// The directory of the records. It is below that of the backup jobs' state, whose rules it shares.
+pub(super) fn directory() -> String {
+    format!("{}/checks", quorate_formats::jobs::record::DIRECTORY)
+}
 /// The most faults of one kind in a record. A further one is recorded when it occurs again after others were corrected.
 const FAULTS_MAX: usize = 200;
 /// The most characters of a fault.
@@ -59,7 +61,7 @@ pub(super) fn note(faults: &mut BTreeMap<String, String>, name: &str, fault: Opt
 impl Record {
     /// The record that all nodes share.
     pub(super) fn path(storage: &str) -> String {
-        format!("{DIRECTORY}/{storage}.json")
+        format!("{}/{storage}.json", directory())
     }
 
     /// The record of the repositories that a node sees.

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 
 use super::{
     Run, TASK,
-    record::{DIRECTORY, Record, excerpt},
+    record::{Record, directory, excerpt},
     require_intact,
 };
 
@@ -107,7 +107,7 @@ impl Schedule {
 /// Deletes the records of removed storages, and returns the present ones.
 async fn remove_orphans(registry: &Registry) -> Result<StorageConfig, Error> {
     // In this order, the storage of each listed record is known.
-    let records = registry.store.list(DIRECTORY).await?;
+    let records = registry.store.list(&directory()).await?;
     let storages = registry.storages.storage_config().await?;
     for entry in records {
         if Record::storage_of(&entry.path).is_some_and(|name| storages.get(name).is_none()) {
