@@ -131,8 +131,11 @@ pub(super) async fn add(args: AddArgs, client: &Client) -> Result<(), Error> {
     send(request, client).await
 }
 
+/// The default deadline of a change. It outlasts that of had for the creation of a replica.
+const SET_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(40);
+
 async fn send(request: SetResourceRequest, client: &Client) -> Result<(), Error> {
-    let response = client.ha().set_resource(client.request(request)).await?.into_inner();
+    let response = client.ha().set_resource(client.slow_request(request, SET_TIMEOUT)).await?.into_inner();
     response.notes.iter().for_each(note);
     warn_all(&response.warnings);
     Ok(())

@@ -27,8 +27,8 @@ pub(crate) use self::{
 };
 use crate::model::Models;
 
-/// Deadline of a call to guestd, which commits one transaction. It leaves time for the rest of a client's request.
-const CALL_TIMEOUT: Duration = Duration::from_secs(6);
+/// Deadline of a call to guestd, which inspects the disks. A busy host must not leave a VM without its replica.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The access to the model and to guestd's jobs; cheap to clone.
 #[derive(Clone)]
