@@ -33,6 +33,17 @@ fn containers_get_their_vlans_and_limits_and_grow_while_running() {
         sh(&format!("cd /sys/fs/cgroup/lxc.payload.801; cat {files}")),
         "67108864\n66584576\n16777216\n0\n50000 100000\n300"
     );
+    for (limits, expected) in [
+        (
+            "--memory 128 --swap 32 --cpulimit 0.25 --cpuunits 200",
+            "134217728\n133169152\n33554432\n0\n25000 100000\n200",
+        ),
+        ("--memory 32 --swap 0", "33554432\n33292288\n0\n0\n25000 100000\n200"),
+    ] {
+        sh(&format!("{pct} set 801 {limits}"));
+        assert_eq!(sh(&format!("cd /sys/fs/cgroup/lxc.payload.801; cat {files}")), expected, "{limits}");
+    }
+    ping(2).expect("it has survived the lower limit");
     sh(&format!("{pct} resize 802 rootfs +48M; {pct} exec 802 -- busybox fallocate -l 30000000 /large"));
 
     sh(&format!("for id in 801 802 803; do {pct} stop $id; done; {playground} down; ip link delete cts0"));
