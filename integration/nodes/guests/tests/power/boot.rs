@@ -90,7 +90,7 @@ async fn an_onboot_guest_starts_if_its_own_hook_mounts_its_storage() {
 const BARRIER_HOOK: &str = r#"#!/bin/sh
 cd "$QUORATE_ROOT"
 case $2 in *-start) echo "$2 $1" >>phases ;; *) exit ;; esac
-until [ "$(grep -c pre-start phases)" -ge "$(cat together)" ]; do sleep 0.05; done
+while [ "$2" = pre-start ] && [ "$(grep -c pre-start phases)" -lt "$(cat together)" ]; do sleep 0.05; done
 "#;
 
 /// Waits until 103 runs. Checks that it has begun after 100 to 102, and returns the most starts that were under way at once.
