@@ -164,8 +164,8 @@ pub(crate) async fn stop(directory: &Path) {
     end(directory, &[Signal::TERM, Signal::KILL]).await;
 }
 
-/// Kills the swtpm of a VM that continues on another node. Call this before QEMU exits, because swtpm then saves its state, and would
-/// overwrite the guest's later changes on a shared volume or a replica.
+/// Kills the swtpm of a VM that continues on another node. Call this before QEMU exits, so that swtpm cannot save its state over
+/// the guest's later changes on a shared volume or a replica.
 pub async fn discard(directory: &Path) {
     end(directory, &[Signal::KILL]).await;
 }
