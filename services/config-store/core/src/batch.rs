@@ -23,6 +23,7 @@ use crate::{
     electorate::Electorates,
     entry::Entry,
     epoch::{Epoch, Epochs},
+    level::{LEVEL_KEY, Level},
     lineage::LINEAGE_KEY,
     log::{ChainHash, Record},
     message::put_epochs,
@@ -242,6 +243,10 @@ impl BatchBuilder {
         let mut out = BytesMut::new();
         put_epochs(&mut out, epochs);
         self.put(Space::Meta, Bytes::from_static(EPOCHS_KEY), out.freeze());
+    }
+
+    pub(crate) fn put_level(&mut self, level: Level, epoch: Epoch) {
+        self.put(Space::Meta, Bytes::from_static(LEVEL_KEY), level.stored(epoch));
     }
 
     pub(crate) fn put_lineage(&mut self, stored: Option<Bytes>) {

@@ -11,6 +11,7 @@ use crate::{
     entry::Entry,
     epoch::{Epoch, Epochs},
     history::{FileVersion, HISTORY_FORMAT, History},
+    level::{LEVEL_KEY, Level},
     lineage::{LINEAGE_KEY, Lineage},
     log::{Log, Record},
     message::epochs,
@@ -69,6 +70,7 @@ pub struct Image {
     pub(crate) promised: Epoch,
     pub(crate) electorates: Electorates,
     pub(crate) lineage: Lineage,
+    pub(crate) level: Option<Level>,
     pub(crate) conflicts: u64,
     pub(crate) committed: u64,
     pub(crate) history: History,
@@ -84,6 +86,7 @@ impl Default for Image {
             epochs: Epochs::default(),
             electorates: Electorates::default(),
             lineage: Lineage::default(),
+            level: None,
             epoch: Epoch::LOCAL,
             promised: Epoch::LOCAL,
             conflicts: 0,
@@ -99,6 +102,7 @@ impl Default for Image {
 pub struct Loader {
     meta: Option<Meta>,
     lineage: Option<Bytes>,
+    level: Option<Bytes>,
     epochs: Epochs,
     heads: BTreeMap<u64, Bytes>,
     /// By inode and version.
@@ -145,6 +149,7 @@ impl Loader {
                 reader.finish()?;
             }
             Space::Meta if key == LINEAGE_KEY => self.lineage = Some(value),
+            Space::Meta if key == LEVEL_KEY => self.level = Some(value),
             Space::Meta | Space::Conflict => {}
             Space::Entry => drop(self.heads.insert(number(key)?, value)),
             Space::Content => drop(self.contents.insert(place(key)?, value)),
@@ -177,6 +182,7 @@ impl Loader {
         let (history, garbage) = History::load(self.history, &tree, &self.contents);
         Ok(Image {
             lineage: Lineage::load(self.lineage, meta.epoch, &log),
+            level: self.level.and_then(|stored| Level::load(stored, meta.epoch)),
             tree,
             log,
             epochs: self.epochs,

@@ -59,6 +59,10 @@ fn configure_offline(world: &mut World, absent: &[u32]) {
     for id in 1..=3 {
         world.input(node(id), Input::Quorum(view.clone()));
     }
+    for _ in 0..10 {
+        world.drain();
+        world.pass(Duration::from_secs(1));
+    }
 }
 
 #[test]
@@ -111,18 +115,32 @@ fn a_member_below_the_floor_is_rejected_until_it_is_upgraded() {
 }
 
 #[test]
-fn an_offline_node_counts_with_its_last_announcement_or_as_level_3() {
-    let mut world = cluster(3, &[4, 4, 4]);
+fn an_offline_node_keeps_the_level_through_restarts_and_a_wiped_store() {
+    let mut world = cluster(3, &[4; 5]);
+    world.power_off(node(5));
+    let online = [1, 2, 3, 4];
+    assert_eq!(level(&mut world, &online), 4);
+
+    // No new process has received an announcement from node 5.
+    for id in online {
+        install(&mut world, id, 4);
+    }
+    assert_eq!((level(&mut world, &online), holdouts(&world, 1)), (4, vec![]));
+
+    world.kill_process(node(2));
+    world.machines.get_mut(&node(2)).unwrap().disk.clear();
+    world.start_process(node(2));
+    assert_eq!(level(&mut world, &online), 4);
+}
+
+#[test]
+fn an_offline_old_node_holds_the_level_back_through_restarts() {
+    let mut world = cluster(3, &[4, 4, 3]);
     world.power_off(node(3));
-    assert_eq!(level(&mut world, &[1, 2]), 4);
-
-    // The new process on node 2 has received no announcement from node 3.
-    install(&mut world, 2, 4);
+    for id in [1, 2] {
+        install(&mut world, id, 4);
+    }
     assert_eq!((level(&mut world, &[1, 2]), holdouts(&world, 1)), (3, vec![3]));
-
-    world.start_process(node(3));
-    world.partition(&[world.ids()]);
-    assert_eq!(level(&mut world, &[1, 2, 3]), 4);
 }
 
 #[test]
@@ -133,23 +151,27 @@ fn stopping_an_old_node_does_not_raise_the_level() {
 }
 
 #[test]
-fn adding_and_removing_an_offline_node_changes_the_level_in_one_round() {
+fn an_offline_node_that_is_added_does_not_lower_the_level() {
     let mut world = cluster(5, &[4, 4, 4]);
-    for (absent, expected) in [(&[4][..], 3), (&[], 4)] {
-        let before = world.replica(node(1)).stats().epochs_begun;
-        configure_offline(&mut world, absent);
-        for _ in 0..10 {
-            world.drain();
-            world.pass(Duration::from_secs(1));
-        }
-        assert_eq!((level(&mut world, &[1, 2, 3]), holdouts(&world, 3)), (expected, absent.to_vec()));
-        assert_eq!(world.replica(node(1)).stats().epochs_begun, before + 1);
-    }
+    let before = world.replica(node(1)).stats().epochs_begun;
+    configure_offline(&mut world, &[4]);
+    assert_eq!((level(&mut world, &[1, 2, 3]), world.replica(node(1)).stats().epochs_begun), (4, before));
 }
 
 #[test]
-fn a_standalone_node_is_at_its_own_level_and_a_member_in_local_mode_at_the_floor() {
-    let mut world = cluster(6, &[4, 4, 4]);
+fn removing_an_offline_old_node_raises_the_level_in_one_round() {
+    let mut world = cluster(5, &[4, 4, 4, 3]);
+    world.power_off(node(4));
+    assert_eq!((level(&mut world, &[1, 2, 3]), holdouts(&world, 3)), (3, vec![4]));
+    let before = world.replica(node(1)).stats().epochs_begun;
+    configure_offline(&mut world, &[]);
+    assert_eq!((level(&mut world, &[1, 2, 3]), holdouts(&world, 3)), (4, vec![]));
+    assert_eq!(world.replica(node(1)).stats().epochs_begun, before + 1);
+}
+
+#[test]
+fn a_standalone_node_is_at_its_own_level_and_a_member_in_local_mode_at_its_last() {
+    let mut world = cluster(6, &[4, 3, 4]);
     world.partition(&[vec![node(1), node(2)], vec![node(3)]]);
     world.drain();
     world.input(node(3), Input::LocalMode(true));

@@ -156,6 +156,10 @@ async fn apply(
         };
         let message = change(&mut edit)?;
         actor.map_or(Ok(()), |actor| edit.check_gains(actor))?;
+        let hashed = tokens::all_hashed(&edit.secrets);
+        if hashed != edit.secrets && store.status().await?.cluster_level >= tokens::HASHED_LEVEL {
+            edit.secrets = hashed.into();
+        }
         let mut transaction = Transaction::default();
         let after = [edit.config.print().into(), edit.shadow, edit.secrets, edit.tfa, edit.domains];
         for (index, after) in after.into_iter().enumerate() {

@@ -62,8 +62,6 @@ pub(super) async fn create(actor: &Actor, request: CreateTokenRequest) -> Result
         let message = "the token would already have expired; choose a later time, or 0 for never";
         return Err(Error::invalid_field("expires", message));
     }
-    let is_upgraded = actor.logins.node.store.status().await?.cluster_level >= tokens::HASHED_LEVEL;
-    let stored = if is_upgraded { tokens::hashed(&secret) } else { secret.clone() };
     let accounts = edit(actor, &mut |edit| {
         let user = actor.controlled(&edit.access, &request.user)?;
         id = format!("{user}!{}", request.name);
@@ -76,7 +74,7 @@ pub(super) async fn create(actor: &Actor, request: CreateTokenRequest) -> Result
         edit.config.put_user(&user, &UserChange::default());
         edit.config.remove_token(&id);
         edit.config.put_token(&id, &change);
-        edit.secrets = tokens::with_secret(&edit.secrets, &id, &stored).into();
+        edit.secrets = tokens::with_secret(&edit.secrets, &id, &secret).into();
         Ok(format!("API token {id} was added"))
     })
     .await?;

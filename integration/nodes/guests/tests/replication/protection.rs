@@ -182,7 +182,7 @@ async fn the_former_replica_can_be_promoted_while_the_new_one_is_incomplete() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_leaves_an_online_node_while_the_release_of_a_lost_one_is_unknown() {
+async fn a_lost_node_and_restarts_keep_tokens_hashed_and_let_a_replica_move() {
     if !has_qemu() {
         return;
     }
@@ -190,17 +190,18 @@ async fn a_replica_leaves_an_online_node_while_the_release_of_a_lost_one_is_unkn
     let Replicated { primary, replica: former, vmid } = Replicated::start(&lab, "100").await;
     let next = lab.node(3);
     lab.node(4).kill(None).await.expect("it is killed");
-    // Each configd remembers the lost node's level until it restarts.
+    // No running configd has then heard the lost node's level.
     for node in [primary, former, next] {
         node.kill(Some("configd")).await.expect("it runs");
     }
     lab.settled(&[primary, former, next]).await;
-    wait::until("the cluster's level has fallen", async || {
-        let said = run(primary, "pvecm", &["cfg", "status", "-o", "json"]).await;
-        let status: serde_json::Value = serde_json::from_str(&said.out).map_err(|_| format!("{said:?}"))?;
-        if status["cluster_level"] == status["local_level"] { Err(said.out) } else { Ok(()) }
+    wait::until("a token is added", async || {
+        let said = run(primary, "pveum", &["user", "token", "add", "root@pam", "late"]).await;
+        if said.ok { Ok(()) } else { Err(said.err) }
     })
     .await;
+    let secrets = run_ok(primary, "pvecm", &["cfg", "get", "priv/token.cfg"]).await;
+    assert!(secrets.contains("root@pam!late sha256="), "{secrets}");
 
     wait::until("the replica may move", async || {
         let said = run(primary, "pvesr", &["update", "100-0", "--target", next.name()]).await;

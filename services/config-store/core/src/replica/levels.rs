@@ -1,7 +1,7 @@
 //! Negotiation of the protocol level. See `services/membership/core/README.md`, "Config store levels".
 //!
 //! Every `State` carries an [`Announcement`]. All participants of a round receive the same ones, so they compute the same level
-//! for the epoch that follows. Nothing is stored: the level falls again when an older node joins.
+//! for the epoch that follows. It is stored with the epoch, and falls only when an older node joins.
 //!
 //! A member that announces less than [`Level::FLOOR`] is kept out of every round, so the others continue as if it did not respond.
 //! It does not follow their epoch either, because no release enters an epoch above its own level.
@@ -16,13 +16,14 @@ use quorate_types::NodeId;
 use super::{Replica, phase::Phase};
 use crate::{
     level::{Announcement, Level},
+    message::MemberState,
     tree::COROSYNC_CONF,
 };
 
 /// The state of the negotiation.
 #[derive(Debug, Default)]
 pub(super) struct Levels {
-    /// The level of the last epoch that this process began.
+    /// The level of the last epoch that this replica began, unless release 0.2.1 did that.
     agreed: Option<Level>,
     /// The last announcement of each node, including nodes that have gone offline since.
     announced: BTreeMap<NodeId, Announcement>,
@@ -35,6 +36,15 @@ pub(super) struct Levels {
 }
 
 impl Levels {
+    pub(super) fn loaded(agreed: Option<Level>) -> Self {
+        Self { agreed, ..Self::default() }
+    }
+
+    /// The level of the last epoch.
+    pub(super) fn last(&self) -> Level {
+        self.agreed.unwrap_or(Level::FLOOR)
+    }
+
     pub(super) fn note_announcement(&mut self, node: NodeId, announcement: Announcement) {
         assert!(announcement.supported >= Level::FLOOR, "an outdated member takes part in no round");
         self.announced.insert(node, announcement);
@@ -60,13 +70,17 @@ impl Levels {
     }
 
     fn supported_by(&self, node: NodeId) -> Level {
-        self.announced.get(&node).map_or(Level::FLOOR, |announcement| announcement.supported)
+        let unheard = if self.outdated.contains(&node) { Level::FLOOR } else { self.last() };
+        self.announced.get(&node).map_or(unheard, |announcement| announcement.supported)
     }
 
     /// Sets the level of the epoch that these participants begin.
-    pub(super) fn agree(&mut self, participants: &BTreeSet<NodeId>) {
-        let limit = participants.iter().filter_map(|node| self.announced.get(node)?.limit).min();
-        let supported = participants.iter().map(|node| self.supported_by(*node));
+    pub(super) fn agree(&mut self, participants: &BTreeMap<NodeId, MemberState>) {
+        // A new or returning participant knows less about the absent nodes than those of the latest epoch.
+        let latest = participants.values().map(|state| state.epoch).max();
+        let informed = participants.iter().filter(|(_, state)| Some(state.epoch) == latest);
+        let limit = informed.filter_map(|(node, _)| self.announced.get(node)?.limit).min();
+        let supported = participants.keys().map(|node| self.supported_by(*node));
         // Release 0.2.1 announces a limit of 1 for a node that it has not heard.
         let level = supported.fold(limit.unwrap_or(Level::FLOOR), Level::min).max(Level::FLOOR);
         if self.agreed.replace(level) != Some(level) {
@@ -83,13 +97,12 @@ impl Replica {
     }
 
     /// The lowest protocol level of all nodes, offline nodes included, as of the last epoch. A standalone node is at its own
-    /// level; a cluster member in local mode cannot know and is at [`Level::FLOOR`].
+    /// level.
     #[must_use]
     pub fn cluster_level(&self) -> Level {
-        if !matches!(self.phase, Phase::Local(_)) {
-            return self.levels.agreed.unwrap_or(Level::FLOOR);
-        }
-        if self.tree.lookup(COROSYNC_CONF).is_some() { Level::FLOOR } else { self.settings.level }
+        let is_standalone =
+            matches!(self.phase, Phase::Local(_)) && self.tree.lookup(COROSYNC_CONF).is_none();
+        if is_standalone { self.settings.level } else { self.levels.last() }
     }
 
     /// The members that this replica rejects, because they run release 0.2.0 or an earlier one.
@@ -121,10 +134,9 @@ impl Replica {
     pub(super) fn announcement(&self, participants: &BTreeSet<NodeId>) -> Announcement {
         let (levels, supported) = (&self.levels, self.settings.level);
         let absent = levels.nodes.difference(participants).map(|node| levels.supported_by(*node));
-        Announcement {
-            supported,
-            limit: (!levels.nodes.is_empty()).then(|| absent.fold(supported, Level::min)),
-        }
+        let limit =
+            if levels.nodes.is_empty() { levels.agreed } else { Some(absent.fold(supported, Level::min)) };
+        Announcement { supported, limit }
     }
 
     /// Takes the node list from the quorum view.

@@ -230,7 +230,7 @@ impl Replica {
             votes: Votes::default(),
             overriding: Overriding::default(),
             reporting: Reporting::default(),
-            levels: Levels::default(),
+            levels: Levels::loaded(image.level),
             contacts: Contacts::default(),
             pacing: Pacing::default(),
             blockers: Blockers::default(),

@@ -113,7 +113,7 @@ impl Replica {
             tracing::warn!(node = %self.settings.node, "the others continue a history that loses to this replica's: requesting a round");
             return self.arm(now, self.settings.step);
         }
-        self.levels.agree(&participants);
+        self.levels.agree(&states);
         // After a downgrade. The others start another round when they get this replica's announcement.
         if self.cluster_level() > self.settings.level {
             return;

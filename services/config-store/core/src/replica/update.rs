@@ -354,7 +354,7 @@ impl Replica {
         let members = self.members().to_vec();
         self.overriding.extend(self.votes.of_group(), &members, &states);
         self.demotion.allow();
-        self.levels.agree(&participants);
+        self.levels.agree(&states);
         self.pacing.note_completed_round();
         // If no member of the last epoch is absent, the winner has its longest tail.
         let is_whole = |last: &LastEpoch| last.epoch == target.epoch && last.members.is_subset(&participants);
@@ -385,6 +385,7 @@ impl Replica {
         self.lineage.follow(&self.log, &[]);
         self.staging.release(&mut self.builder, &self.tree);
         self.builder.touch_meta();
+        self.builder.put_level(self.levels.last(), epoch);
         self.stats.epochs_begun += 1;
         self.reason = Reason::EpochBegan(epoch);
         let ledger = Ledger::starting_at(position, self.tree.version(), self.tree.checksum());

@@ -16,7 +16,6 @@ use quorate_formats::{
     },
     settings::excerpt,
 };
-use quorate_proto::config::v1::{GetStatusRequest, config_service_client::ConfigServiceClient};
 use quorate_proto::guest::v1::{
     self as api, ConfigEntry, SetReplicationJobRequest, SetReplicationJobResponse,
     guest_service_client::GuestServiceClient, replication_job_service_client::ReplicationJobServiceClient,
@@ -216,9 +215,11 @@ async fn check_retarget(
         format!(
             "a disk has failed, so the copy on node '{replica}' may be the only good one; check both, and then replace the job"
         )
-    } else if let Some(node) = old_release(registry, replica).await? {
+    } else if registry.store.status().await?.cluster_level < FORMER_LEVEL
+        && registry.cluster_nodes().await?.get(replica) == Some(&true)
+    {
         format!(
-            "node '{node}' runs release 0.2.1, so the copy on node '{replica}' would never be deleted; upgrade all nodes first"
+            "a node still has release 0.2.1, so the copy on node '{replica}' would never be deleted; upgrade all nodes first"
         )
     } else if record.is_partial {
         return Ok(());
@@ -240,23 +241,6 @@ async fn check_retarget(
     };
     let cause = format!("its target cannot be changed now: {cause}");
     Err(job_error(id, Code::FailedPrecondition, Reason::ReplicationBusy, cause))
-}
-
-/// An online node of a release without former replicas, if the replica's node is online.
-async fn old_release(registry: &Registry, replica: &str) -> Result<Option<String>> {
-    let nodes = registry.cluster_nodes().await?;
-    if nodes.get(replica) != Some(&true) || registry.store.status().await?.cluster_level >= FORMER_LEVEL {
-        return Ok(None);
-    }
-    // An offline node lowers the cluster's level too, so each of the others is asked for its own.
-    for (node, _) in nodes.into_iter().filter(|(node, is_online)| *is_online && *node != registry.node) {
-        let mut store = ConfigServiceClient::new(peer::channel(registry, &node)?);
-        let status = store.get_status(deadline(GetStatusRequest::default(), CHECK_TIMEOUT)).await?;
-        if status.into_inner().local_level < FORMER_LEVEL {
-            return Ok(Some(node));
-        }
-    }
-    Ok(None)
 }
 
 /// Has another node check a request.

@@ -32,6 +32,18 @@ pub fn in_clear_text(content: &str) -> Vec<&str> {
     all.filter(|(_, secret)| !secret.starts_with(HASH_PREFIX)).map(|(token, _)| token).collect()
 }
 
+/// The file with every secret in format 2.
+#[must_use]
+pub fn all_hashed(content: &[u8]) -> Vec<u8> {
+    let convert = |line: &[u8]| match str::from_utf8(line).ok().and_then(|line| line.split_once(' ')) {
+        Some((token, secret)) if !secret.starts_with(HASH_PREFIX) => {
+            format!("{token} {}", hashed(secret)).into()
+        }
+        _ => line.to_vec(),
+    };
+    content.split(|byte| *byte == b'\n').map(convert).collect::<Vec<Vec<u8>>>().join(&b'\n')
+}
+
 /// Whether the file has this token. All lines are compared in full, so that the time does not reveal a partial match.
 #[must_use]
 pub fn contains(content: &[u8], token: &str, secret: &str) -> bool {
@@ -81,5 +93,6 @@ mod tests {
             );
         }
         assert_eq!(in_clear_text(&file), ["a@pve!old"]);
+        assert_eq!(all_hashed(file.as_bytes()), format!("a@pve!old {hash}\na@pve!new {hash}\n").as_bytes());
     }
 }
