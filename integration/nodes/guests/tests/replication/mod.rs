@@ -7,6 +7,7 @@ mod fixture;
 mod ha;
 mod kinds;
 mod last_copy;
+mod leftovers;
 mod live;
 mod memory;
 mod migrations;

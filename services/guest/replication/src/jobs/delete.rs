@@ -113,9 +113,8 @@ async fn drop_records(
     Ok(())
 }
 
-/// Deletes the replicas of a guest that is being destroyed, and logs those that stay. Returns whether all are gone. The caller
-/// holds the guest lock.
-pub async fn remove_replicas(replication: &Replication, vmid: Vmid) -> bool {
+/// Deletes the replicas of a guest that is being destroyed, and logs those that stay. The caller holds the guest lock.
+pub async fn remove_replicas(replication: &Replication, vmid: Vmid) {
     let mut left = sync::upkeep::remove_replicas(replication, vmid).await;
     left.extend(scheduled::removal::remove_replicas(replication, vmid).await);
     if !left.is_empty() {
@@ -123,7 +122,6 @@ pub async fn remove_replicas(replication: &Replication, vmid: Vmid) -> bool {
         let message = format!("guest {vmid}: replicas stay: {}; {remedy}", left.join("; "));
         replication.registry.cluster_log(Priority::Warning, message).await;
     }
-    left.is_empty()
 }
 
 /// Adds the writes that remove a guest's jobs and records, so that the next guest with its VMID inherits none.

@@ -1,18 +1,32 @@
-//! The replica of a guest that was destroyed while the replica's node was unreachable, and the former replica of a job that has ended.
+//! The copies that are left on other nodes when a job is deleted with its replica, or its guest is destroyed.
 //!
-//! The deletion leaves an empty file `NODE.VMID.FIRST_GENERATION` for that node. A missing guest alone proves nothing: after a
-//! restore of the config store, the replica may be the only copy.
+//! The record does not name every node that the replica has left, so the deletion leaves a file `NODE.VMID.FIRST_GENERATION` for
+//! each node, and the node's own state shows whether it has a copy. A missing guest or job alone proves nothing: after a restore
+//! of the config store, the replica may be the only copy.
+
+use std::collections::BTreeSet;
 
 use guestd_registry::Registry;
 use quorate_client::{Priority, Transaction};
 use quorate_formats::{guest::references, paths::REPLICATION};
+use quorate_state::Format;
 use quorate_types::Vmid;
+use replication_core::Record;
+use serde::{Deserialize, Serialize};
 
 use super::{driver::Driver, local, replica, snapshots, volumes};
 use crate::{
     Error, Result,
+    error::failed,
     store::{self, Read},
 };
+
+/// The content of a request.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Request {
+    /// The volumes of the job's last record.
+    volumes: BTreeSet<String>,
+}
 
 fn directory() -> String {
     format!("{REPLICATION}/destroyed")
@@ -22,31 +36,33 @@ fn path(node: &str, vmid: Vmid, first_generation: u64) -> String {
     format!("{}/{node}.{vmid}.{first_generation}", directory())
 }
 
-/// Adds the request for the replica's deletion to the transaction that destroys the guest.
+/// Adds the requests for the copies' deletion to the transaction that destroys the guest.
 pub async fn request_deletion(registry: &Registry, vmid: Vmid, transaction: &mut Transaction) -> Result<()> {
     let record = match store::sync_record(registry, vmid, Read::Local).await {
         // With a damaged record, it is unknown which node has the replica.
         Err(Error::Rejected { .. }) => None,
         stored => stored?.map(|stored| stored.value),
     };
-    if let Some(record) = record.filter(|record| record.primary == registry.node && !record.is_diverged) {
-        for node in std::iter::once(&record.replica).chain(&record.former) {
-            request(registry, vmid, node, record.first_generation, transaction).await?;
-        }
+    match record.filter(|record| record.primary == registry.node) {
+        Some(record) => request(registry, vmid, &record, transaction).await,
+        None => Ok(()),
     }
-    Ok(())
 }
 
-/// Adds the request to delete one node's copy to the transaction that deletes the record.
+/// Adds the requests to delete the other nodes' copies, except a diverged one, to the transaction that deletes the record.
 pub(super) async fn request(
     registry: &Registry,
     vmid: Vmid,
-    node: &str,
-    first_generation: u64,
+    record: &Record,
     transaction: &mut Transaction,
 ) -> Result<()> {
+    let content = serde_json::to_string(&Format::V1.marked(&Request { volumes: record.volumes.clone() }))
+        .map_err(|error| failed(vmid, error.to_string()))?;
+    let is_kept = |node: &String| *node == record.primary || record.is_diverged && *node == record.replica;
     registry.store.ensure_dir(&directory()).await?;
-    transaction.put(path(node, vmid, first_generation), "", None);
+    for node in registry.cluster_nodes().await?.into_keys().filter(|node| !is_kept(node)) {
+        transaction.put(path(&node, vmid, record.first_generation), content.clone(), None);
+    }
     Ok(())
 }
 
@@ -63,19 +79,23 @@ pub(super) async fn requests(registry: &Registry) -> Result<Vec<(Vmid, u64)>> {
 pub(super) async fn delete_replica(driver: &Driver) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     for (_, generation) in requests(registry).await?.into_iter().filter(|(guest, _)| *guest == vmid) {
-        let mut export = driver.export().await;
+        let (mut export, path) = (driver.export().await, path(&registry.node, vmid, generation));
         if let Some(owned) = local::discardable(registry, vmid, generation).await? {
             replica::end(registry, vmid, &mut export).await?;
+            // The request of an earlier release is empty, and spares the volumes of a former primary.
+            let content = registry.store.get(&path).await?.map(|file| file.content).unwrap_or_default();
+            let request: Request = Format::V1.parse(&path, &content).unwrap_or_default();
+            let found = local::second_copies(registry, vmid, &owned, &request.volumes).await?;
             // A new guest with this VMID may have been given one of them.
             let named = references::all(&store::local_config(registry, vmid).await?.unwrap_or_default());
-            for id in owned.volumes.iter().filter(|id| !named.iter().any(|one| one.text == **id)) {
+            for id in found.iter().filter(|id| !named.iter().any(|one| one.text == **id)) {
                 volumes::free(registry, id).await?;
             }
             snapshots::discard(driver, None, &export).await?;
             local::forget(registry, vmid).await?;
             driver.announce(Priority::Info, "its replica was deleted, because the guest or its job is gone");
         }
-        registry.store.delete(&path(&registry.node, vmid, generation), None).await?;
+        registry.store.delete(&path, None).await?;
     }
     Ok(())
 }

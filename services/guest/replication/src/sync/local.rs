@@ -167,6 +167,24 @@ pub(super) async fn discardable(
     Ok(found.filter(|it| it.first_generation == first_generation && !is_alone))
 }
 
+/// Those of the [`discardable`] volumes that exist, and only repeat the primary's. `replicated` are the volumes of the record.
+pub(super) async fn second_copies(
+    registry: &Registry,
+    vmid: Vmid,
+    owned: &Owned,
+    replicated: &BTreeSet<String>,
+) -> Result<BTreeSet<String>> {
+    let (mut found, stamp) = (identity(registry, &owned.volumes).await?, stamp(registry, vmid).await?);
+    // A former primary's list may have a detached disk, and a volume of the same name may have been created since.
+    found.retain(|id, identity| match &stamp {
+        Some(stamp) => {
+            stamp.volumes.get(id) == Some(identity) && (owned.is_replica || replicated.contains(id))
+        }
+        None => owned.is_replica,
+    });
+    Ok(found.into_keys().collect())
+}
+
 /// The volumes in the list of any job.
 async fn listed(registry: &Registry, vmid: Vmid) -> BTreeSet<String> {
     read::<Owned>(registry, vmid, VOLUMES).await.ok().flatten().unwrap_or_default().volumes

@@ -21,7 +21,7 @@
 //! | `snapshots/` | the replica's copy of the guest's snapshots |
 //! | `inspect.rs` | the evidence that the other node asks for |
 //! | `upkeep.rs` | keeping the job, the record and the local state consistent |
-//! | `destroyed.rs`, `superseded.rs` | deleting a replica whose node has missed the guest's deletion; one that another node has replaced |
+//! | `destroyed.rs`, `superseded.rs` | deleting the copies of a guest or a job that is gone; a replica that another node has replaced |
 //! | `eligibility.rs`, `status.rs` | what can be replicated; what `pvesr` shows |
 //! | `ops/` | other operations on a replicated guest |
 

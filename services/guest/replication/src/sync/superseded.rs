@@ -31,15 +31,7 @@ pub(super) async fn delete_copy(driver: &Driver) -> Result<Copy> {
     let Some(owned) = local::discardable(registry, vmid, record.first_generation).await? else {
         return Ok(Copy::Settled);
     };
-    let (mut found, stamp) =
-        (local::identity(registry, &owned.volumes).await?, local::stamp(registry, vmid).await?);
-    // A former primary's list may have a detached disk, and a volume of the same name may have been created since.
-    found.retain(|id, identity| match &stamp {
-        Some(stamp) => {
-            stamp.volumes.get(id) == Some(identity) && (owned.is_replica || record.volumes.contains(id))
-        }
-        None => owned.is_replica,
-    });
+    let found = local::second_copies(registry, vmid, &owned, &record.volumes).await?;
     if found.is_empty() {
         return Ok(Copy::Settled);
     }
@@ -49,8 +41,8 @@ pub(super) async fn delete_copy(driver: &Driver) -> Result<Copy> {
         return Ok(Copy::Kept);
     }
     let node = &registry.node;
-    snapshots::discard(driver, Some(&found.keys().cloned().collect()), &export).await?;
-    for id in found.keys() {
+    snapshots::discard(driver, Some(&found), &export).await?;
+    for id in &found {
         if snapshots::names(registry, &id.parse()?).await?.is_empty() {
             volumes::free(registry, id).await?;
             driver.announce(Priority::Info, &format!("its former replica {id} on node '{node}' was deleted"));

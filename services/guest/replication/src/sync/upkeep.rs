@@ -254,11 +254,11 @@ async fn check(driver: &Arc<Driver>) -> Result<bool> {
     }
     replica::supervise(driver).await?;
     let Some(stored) = corrected_record(driver).await?.filter(|stored| has_role(&stored.value)) else {
-        // The linearizable read may have delivered a request for deletion, which needs the state that `forget` removes.
-        destroyed::delete_replica(driver).await?;
         if superseded::delete_copy(driver).await? == superseded::Copy::Kept {
             return Ok(true);
         }
+        // Its linearizable read may have delivered a request for deletion, which needs the state that `forget` removes.
+        destroyed::delete_replica(driver).await?;
         forget(driver, is_owner).await?;
         return Ok(local::has_unused_baselines(registry, vmid));
     };
@@ -327,7 +327,7 @@ async fn follow(driver: &Arc<Driver>, job: &Job, record: &Record) -> Result<()> 
     Box::pin(snapshots::check(driver)).await
 }
 
-/// Detaches the replica, deletes its volumes if `is_full`, and then deletes the job and the record.
+/// Detaches the replica, deletes every copy if `is_full`, and then deletes the job and the record.
 async fn end_job(driver: &Arc<Driver>, is_full: bool) -> Result<()> {
     let (registry, vmid) = (&driver.registry, driver.vmid);
     let _suspension = control::suspend(driver).await?;
@@ -347,8 +347,8 @@ async fn end_job(driver: &Arc<Driver>, is_full: bool) -> Result<()> {
     match store::sync_record(registry, vmid, Read::Latest).await? {
         Some(Stored { value: record, version }) if record.primary == registry.node => {
             let mut transaction = Transaction::default();
-            if let Some(node) = record.former.filter(|_| is_full && mismatch.is_none()) {
-                destroyed::request(registry, vmid, &node, record.first_generation, &mut transaction).await?;
+            if is_full && mismatch.is_none() {
+                destroyed::request(registry, vmid, &record, &mut transaction).await?;
             }
             delete(registry, vmid, version, transaction).await
         }

@@ -60,11 +60,11 @@ pub(crate) async fn destroy(
     if let Err(error) = creation::record_exclusions(guests, vmid, purge).await {
         tracing::warn!(%vmid, error = chain(&error), "cannot record the backup jobs that exclude a guest");
     }
-    let has_replica = !remove_replicas(&guests.replication, vmid).await;
+    remove_replicas(&guests.replication, vmid).await;
     // First the configuration: a guest without disks could not be told from one whose disks are lost.
     let (operation, mut contention) = (guests.volumes.journal.begin(vmid), Contention::default());
     loop {
-        let entries = delete_entries(guests, vmid, has_replica, purge).await?;
+        let entries = delete_entries(guests, vmid, purge).await?;
         match guest.delete(&operation, &volumes, entries).await {
             // Other guests share the files of HA and of the jobs. A change of this guest's own configuration voids the checks above.
             Err(Error::Registry(error))
@@ -92,17 +92,10 @@ pub(crate) async fn destroy(
 }
 
 /// The writes that delete what other files store about a guest.
-async fn delete_entries(
-    guests: &Guests,
-    vmid: Vmid,
-    has_replica: bool,
-    purge: bool,
-) -> Result<Transaction, Error> {
+async fn delete_entries(guests: &Guests, vmid: Vmid, purge: bool) -> Result<Transaction, Error> {
     let mut transaction = Transaction::default();
     firewall::delete_rules(guests, vmid, &mut transaction).await?;
-    if has_replica {
-        request_deletion(guests, vmid, &mut transaction).await?;
-    }
+    request_deletion(guests, vmid, &mut transaction).await?;
     forget_guest(guests, vmid, &mut transaction).await?;
     if purge {
         self::purge(guests, vmid, &mut transaction).await?;
