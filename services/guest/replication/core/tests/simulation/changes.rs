@@ -1,17 +1,15 @@
 //! The changes of a job around the core: a VM that runs without replication, a change of its disk, an offline operation that takes
-//! time, and another node for either copy.
+//! time, and another node for the guest.
 
 use std::rc::Rc;
 
 use replication_core::{
-    Record, State,
+    State,
     primary::{Action, Intent, Run},
-    replica,
 };
 
 use crate::{
-    checker::Violation,
-    disk::{BLOCKS, Volume},
+    disk::BLOCKS,
     driver::Daemon,
     faults::Kind,
     mutations::Mutation,
@@ -22,8 +20,6 @@ use crate::{
 
 /// How long an offline operation, or the move of a disk, takes.
 pub(crate) const DURATION: u32 = SECOND + SECOND / 2;
-/// The name of the node that was the replica before the job got another target.
-const FORMER: &str = "former";
 
 /// The move of a running VM's disk to another volume. A restart of the daemon abandons it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -207,57 +203,12 @@ impl World {
         self.work.relocations += 1;
     }
 
-    /// The primary gives the job another target. The new node takes the old one's place in the model, under its name.
-    pub(crate) fn retarget(&mut self, node: usize) {
-        let files = self.store.read(node).filter(|files| files.owner() == node);
-        let Some(record) = files.map(|files| files.record.clone()) else { return };
-        // Like the driver, it gives a replica up only for a VM that runs, or for a copy that matches its stamp.
-        let works = match &self.nodes[node].qemu {
-            Some(qemu) => qemu.run == Run::Running,
-            None => self.operation.is_none() && !self.has_mismatch(node),
-        };
-        if works && self.nodes[node].daemon.is_some() {
-            let next = Rc::new(record.retargeted(NAMES[1 - node], self.now().as_secs()));
-            self.transact(
-                node,
-                Transaction { expected: record.sequence, record: next, purpose: Purpose::Retarget },
-            );
-        }
-    }
-
-    /// The commit of [`Self::retarget`] has taken effect.
-    pub(crate) fn replace_node(&mut self, node: usize) {
-        self.nodes[node].volume = Volume { is_replaced: true, ..Volume::default() };
-        self.forget_job(node);
-        self.has_former_copy = true;
-    }
-
     /// Turns a node into one that has had no part in the job.
-    fn forget_job(&mut self, node: usize) {
+    pub(crate) fn forget_job(&mut self, node: usize) {
         let this = &mut self.nodes[node];
         (this.ledger, this.is_touched) = (Rc::default(), true);
         (this.export, this.saved_bitmap, Rc::make_mut(&mut this.copy).stamp) = (None, None, None);
         this.daemon = this.daemon.take().map(|_| Daemon::new());
         self.recreate_volume(node);
-    }
-
-    fn delete_former(&mut self) -> bool {
-        let record: &Record = &self.store.latest.record;
-        let is_due = self.has_former_copy
-            && (replica::is_superseded(record, FORMER) || self.is(Mutation::DeleteEarly));
-        if is_due {
-            self.has_former_copy = false;
-            // A copy that is replaced after the commit of `current` is a fault of its own.
-            let is_complete = |node: usize| self.has_all_writes(node) || self.end_of_replacement(node) > 0;
-            let has_two_copies = is_complete(0) && is_complete(1);
-            self.checker.require(has_two_copies, Violation::FormerCopyDeleted);
-        }
-        is_due
-    }
-
-    fn end_of_replacement(&self, node: usize) -> u32 {
-        self.fault_ends[node][Kind::ReplaceVolume as usize]
-            .max(self.fault_ends[node][Kind::RevertVolume as usize])
-            .max(self.fault_ends[node][Kind::LateMount as usize])
     }
 }

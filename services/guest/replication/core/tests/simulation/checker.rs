@@ -41,7 +41,7 @@ pub(crate) enum Violation {
     StateDiffers,
     /// 9: the guest boots or continues without such a change.
     LostState,
-    /// The copy that the guest runs on lacks a write.
+    /// The copy that the guest runs on lacks a write, or a preserved one was overwritten.
     LostWrite,
     RunsTwice,
     /// The copy on a former target was deleted before the new one was complete.
@@ -58,6 +58,10 @@ pub(crate) struct Checker {
     pub(crate) acknowledged: Blocks,
     /// The last one that an acknowledged flush covers.
     pub(crate) flushed: Blocks,
+    /// The last acknowledged write to each block while the replica was current.
+    pub(crate) protected: Blocks,
+    /// The former primary's blocks after a forced promotion, until the operator gives them up.
+    pub(crate) preserved: Option<Blocks>,
     /// The last acknowledged change of the state disk.
     pub(crate) state: u32,
     /// For each name, the primary's blocks when it took the complete snapshot.
@@ -119,6 +123,9 @@ impl World {
     /// The record is about to be replaced.
     pub(crate) fn check_commit(&mut self, next: &Record) {
         let latest = self.store.latest.clone();
+        if latest.record.state == State::Current {
+            self.checker.protected = self.checker.acknowledged;
+        }
         if next.primary != latest.record.primary {
             self.checker.require(latest.record.state == State::Current, Violation::StalePromoted);
         } else if next.state == State::Current && latest.record.state != State::Current {
@@ -158,6 +165,7 @@ impl World {
             self.nodes[node].qemu.as_ref().is_some_and(|qemu| qemu.run == Run::Running && !qemu.is_frozen)
         });
         self.checker.require(is_running != [true; 2], Violation::RunsTwice);
+        self.check_former();
         let is_current = self.store.latest.record.state == State::Current;
         for (node, is_running) in is_running.into_iter().enumerate() {
             let is_trusted = is_current && !self.nodes[node].volume.is_replaced;

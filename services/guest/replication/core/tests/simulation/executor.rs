@@ -41,6 +41,7 @@ pub(crate) struct Work {
     pub(crate) copied_blocks: usize,
     pub(crate) rollbacks: u32,
     pub(crate) relocations: u32,
+    pub(crate) promotions: u32,
 }
 
 fn outcome(is_done: bool) -> Outcome {

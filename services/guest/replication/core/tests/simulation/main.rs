@@ -18,6 +18,7 @@ mod driver;
 mod executor;
 mod exploration;
 mod faults;
+mod former;
 mod gates;
 mod mounts;
 mod mutations;

@@ -63,6 +63,10 @@ pub(crate) enum Mutation {
     BeginWithBitmap,
     /// A former target deletes its copy as soon as it has lost its role.
     DeleteEarly,
+    /// A forced promotion during a move uses the new replica instead of the former one.
+    PromotePartial,
+    /// It does not require that the primary is off.
+    PromoteWhileOn,
     /// A migration to a third node does not check the stamp of the copy that it takes along.
     MoveUnchecked,
     /// A resync sends no snapshot.
@@ -296,6 +300,16 @@ fn a_vm_runs_without_replication_only_while_its_replica_is_stale() {
 #[test]
 fn a_former_target_keeps_its_copy_until_the_new_one_is_current() {
     assert_caught(Mutation::DeleteEarly, &[Inject(Retarget, Primary, 1)], &[FormerCopyDeleted]);
+}
+
+#[test]
+fn only_the_former_copy_is_promoted_during_a_move_and_only_while_the_primary_is_off() {
+    let script = |fault| {
+        let (slow, retarget) = (Inject(Maintenance, Replica, LONG), Inject(Retarget, Primary, 1));
+        [slow, retarget, Wait(8), Inject(fault, Primary, LONG), PromoteFormer, Wait(LONG + 4), Discard]
+    };
+    assert_caught(Mutation::PromotePartial, &script(PowerLoss), &[LostWrite]);
+    assert_caught(Mutation::PromoteWhileOn, &script(Isolate), &[RunsTwice]);
 }
 
 #[test]

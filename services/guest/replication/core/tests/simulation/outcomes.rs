@@ -136,6 +136,29 @@ fn a_change_of_a_disk_or_of_the_target_costs_one_comparison() {
 }
 
 #[test]
+fn a_primary_that_is_lost_at_any_time_of_a_move_leaves_a_copy_to_continue_on() {
+    let retarget = Inject(Retarget, Primary, 1);
+    let loss = [Inject(PowerLoss, Primary, LONG), PromoteFormer, Wait(LONG + 4), Discard];
+    let moves: [&[_]; 2] = [&[retarget], &[retarget, Await(State::Syncing), retarget]];
+    for rule in [QuorumRule::Majority, QuorumRule::FfSplit] {
+        for start in moves {
+            let promotions = Vec::from_iter((0..=LONG).map(|ticks| {
+                let (world, _) = play(rule, &[start, &[Wait(ticks)], &loss].concat());
+                let files = &world.store.latest;
+                assert_eq!(
+                    (files.owner(), files.record.state),
+                    (1, State::Current),
+                    "{start:?}, {ticks} ticks"
+                );
+                world.work.promotions
+            }));
+            // Once the new replica is current, HA takes the guest over instead.
+            assert_eq!((promotions.first(), promotions.last()), (Some(&1), Some(&0)), "{start:?}");
+        }
+    }
+}
+
+#[test]
 fn a_migration_swaps_the_roles_and_copies_nothing() {
     for (script, primary) in [(&[Migrate][..], "b"), (&[Migrate, Wait(2), Migrate], "a")] {
         assert_outcome(script, primary, &[], 0);

@@ -39,6 +39,10 @@ pub(crate) enum Command {
     DeleteSnapshot(usize),
     /// Rolls the stopped VM back.
     RollBack(usize),
+    /// Promotes the copy on the replica's former node, if the primary is off.
+    PromoteFormer,
+    /// Gives up the copy that such a promotion has preserved.
+    Discard,
     Wait(u32),
     Await(State),
     Inject(Kind, Role, u32),
@@ -168,6 +172,8 @@ impl Run {
                     self.world.delete_snapshot(self.world.store.latest.owner(), name)
                 }
                 Command::Migrate => self.world.begin_migration(),
+                Command::PromoteFormer => self.world.promote_former(),
+                Command::Discard => self.world.discard_preserved(),
                 Command::Inject(kind, role, ticks) => self.inject(kind, role, ticks),
                 Command::Wait(_) | Command::Await(_) => {}
             }
@@ -178,7 +184,7 @@ impl Run {
         let world = &self.world;
         elapsed >= COMMAND_TIMEOUT
             || match command {
-                Command::Start | Command::Inject(..) => true,
+                Command::Start | Command::Inject(..) | Command::PromoteFormer | Command::Discard => true,
                 Command::Stop => world.nodes.iter().all(|node| node.qemu.is_none()),
                 Command::Snapshot(_) | Command::DeleteSnapshot(_) => {
                     (0..2).all(|node| world.snapshot_change(node).is_none())
@@ -219,7 +225,7 @@ impl Run {
             && world.checker.progressed_at >= since.max(world.tick - 1)
             && world.qemu_link(owner) == Link::Up
             && world.migration.is_none()
-            && !world.has_former_copy
+            && world.former.is_none()
             && world.store.delayed.is_empty();
         // The only current copy was destroyed, and the guest must stay stopped.
         let is_destroyed =

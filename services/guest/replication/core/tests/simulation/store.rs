@@ -174,6 +174,7 @@ impl World {
     fn apply(&mut self, node: usize, transaction: &Transaction) -> bool {
         let files = &self.store.replicas[node];
         let is_unchanged = files.record.sequence == transaction.expected;
+        let was_partial = files.record.is_partial;
         let is_valid = match transaction.purpose {
             Purpose::Record => is_unchanged,
             Purpose::Takeover { renewed } => {
@@ -200,7 +201,7 @@ impl World {
                 }
             });
             if matches!(transaction.purpose, Purpose::Retarget) {
-                self.replace_node(1 - self.store.latest.owner());
+                self.replace_node(1 - self.store.latest.owner(), was_partial);
             }
         }
         is_valid

@@ -13,6 +13,7 @@ use crate::{
     driver::Daemon,
     executor::Work,
     faults::Kind,
+    former::Former,
     gates::Device,
     mounts::Mount,
     mutations::Mutation,
@@ -106,8 +107,8 @@ pub(crate) struct World {
     pub(crate) migration: Option<Migration>,
     /// The node on which an offline operation still writes, and the tick of its end.
     pub(crate) operation: Option<(usize, u32)>,
-    /// A third node still has the copy from its time as the replica.
-    pub(crate) has_former_copy: bool,
+    /// The copy that a third node still has from its time as the replica.
+    pub(crate) former: Option<Rc<Former>>,
     /// For each node and kind, the tick at which its fault ends.
     pub(crate) fault_ends: [[u32; Kind::ALL.len()]; 2],
     /// The last of those.
@@ -136,7 +137,7 @@ impl World {
             restarts_at: None,
             migration: None,
             operation: None,
-            has_former_copy: false,
+            former: None,
             fault_ends: Default::default(),
             healed_at: 0,
             mutation: None,
