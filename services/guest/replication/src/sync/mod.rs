@@ -14,6 +14,7 @@
 //! | `resync.rs`, `compare.rs` | opening an export and copying to it; comparing the copies |
 //! | `view.rs`, `blocks.rs` | reading a volume of any format in parallel; reading and hashing one block |
 //! | `baseline.rs` | the changes that LVM-thin and ZFS track, which shorten a comparison |
+//! | `rate.rs` | the default limit of a copy |
 //! | `catch_up.rs` | the resync of a stopped VM |
 //! | `state_disks.rs`, `gates.rs`, `flash.rs` | copying the UEFI variables and the TPM's state; holding their writes; the flash chip's NBD server |
 //! | `local.rs`, `witness.rs` | this node's stamp, marks and saved bitmaps; the proof that its idle copy is unchanged |
@@ -41,6 +42,7 @@ mod linked;
 mod live;
 mod local;
 pub(crate) mod ops;
+mod rate;
 pub(crate) mod replica;
 mod resync;
 mod round;

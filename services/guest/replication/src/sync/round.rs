@@ -228,7 +228,7 @@ pub(super) async fn run(driver: &Arc<Driver>, machine: &mut Machine, goal: Goal<
 async fn read(driver: &Driver, intent: Intent) -> Result<Option<Stored<Record>>> {
     let read = async {
         let stored = upkeep::corrected_record(driver).await?;
-        driver.apply(&upkeep::job(&driver.registry, driver.vmid).await?);
+        driver.apply(&upkeep::job(&driver.registry, driver.vmid).await?, stored.as_ref().map(|it| &it.value));
         Ok(stored)
     };
     if intent != Intent::Stop {

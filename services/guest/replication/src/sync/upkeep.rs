@@ -18,7 +18,7 @@ use replication_core::{Cause, Record, State};
 
 use super::{
     baseline, client, commit, control, destroyed, driver::Driver, inspect, inspect_peer, linked, live, local,
-    peer_error, replica, round, snapshots, superseded, volumes,
+    peer_error, rate, replica, round, snapshots, superseded, volumes,
 };
 use crate::{
     Error, Replication, Result,
@@ -55,10 +55,13 @@ fn find_job(config: &Config, vmid: Vmid) -> Found {
 
 impl Driver {
     /// Copies the job's settings into the driver. An invalid job changes nothing.
-    pub(super) fn apply(&self, job: &Found) {
+    pub(super) fn apply(&self, job: &Found, record: Option<&Record>) {
         match job {
             Found::Valid(job) => {
-                let rate = self.rate(job);
+                let rate = match (self.rate(job), record) {
+                    (0, Some(record)) => rate::fallback(record, self.registry.is_running(self.vmid)),
+                    (configured, _) => configured,
+                };
                 let mut settings = self.settings.lock();
                 (settings.is_inactive, settings.bytes_per_second) = (!job.is_active(), rate);
             }
@@ -67,7 +70,7 @@ impl Driver {
         }
     }
 
-    /// The limit of the job's copies, in bytes per second; 0 is unlimited.
+    /// The configured limit of the job's copies, in bytes per second; 0 if there is none.
     pub(super) fn rate(&self, job: &Job) -> u64 {
         job.bytes_per_second.unwrap_or_else(|| self.settings.lock().default_rate)
     }
