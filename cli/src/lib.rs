@@ -12,6 +12,7 @@
 //! - `global.rs`: the global options
 //! - `client.rs`: the channels to the gateway and configd, deadlines, the runtime and the trace
 //! - `procedure.rs`: follows a procedure that runs in clusterd
+//! - `protection.rs`: waits for the replicas after a migration or a drain
 //! - `task.rs`: follows the log of a task
 //! - `output.rs`: the output options, formats and tables of all tools; a closed pipe is not an error
 //! - `error.rs`, `exit.rs`: errors as `error[REASON]: message`, and exit statuses
@@ -56,6 +57,7 @@ mod pct;
 mod prefix;
 mod procedure;
 mod program;
+mod protection;
 mod pveam;
 mod pvecm;
 mod pvenode;

@@ -24,6 +24,7 @@ use crate::{
     error::Error,
     exit::Exit,
     output::{Output, note},
+    protection::{After, await_replicas},
 };
 use report::{Guest, print_plan, print_status};
 
@@ -148,7 +149,8 @@ async fn enable(args: &Enable, client: &Client, out: &mut Output<'_>) -> Result<
     if dry_run || args.no_wait {
         return Exit::Failed.unless(is_feasible);
     }
-    follow(&args.node, true, client, out).await
+    follow(&args.node, true, client, out).await?;
+    await_replicas(After::Drain(&args.node), client).await
 }
 
 async fn disable(args: &Disable, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {

@@ -18,6 +18,7 @@ use crate::{
     exit::Exit,
     ha,
     output::{Output, note, tabulate},
+    protection::{After, await_replicas},
 };
 
 /// Migrate a VM to another node. A running VM requires --online.
@@ -61,7 +62,7 @@ pub(crate) async fn carry_out(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<(), Error> {
-    let (vmid, target) = (request.vmid, request.target.clone());
+    let (vmid, target, is_online) = (request.vmid, request.target.clone(), request.online);
     let has_storage = !request.target_storage.is_empty();
     let has_options = !request.migration_network.is_empty()
         || request.migration_type() != MigrationType::Unspecified
@@ -73,7 +74,9 @@ pub(crate) async fn carry_out(
                 .into_inner()
                 .map(|response| response.inspect(|it| queued.clone_from(&it.queued_for_ha)));
             follow_own(vmid, &mut events, client, out).await?;
-            let Some(queued) = queued else { return Ok(()) };
+            let Some(queued) = queued else {
+                return if is_online { await_replicas(After::Migration(vmid), client).await } else { Ok(()) };
+            };
             ha::note_comigrated(&queued.comigrated);
         }
         // The had of the guest's node is down.

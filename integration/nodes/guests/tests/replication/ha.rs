@@ -31,7 +31,7 @@ async fn planned_work_uses_the_replica_and_an_operator_can_promote_it() {
 
     // With no other node for it, the replica stays on the drained one, as it does in a rolling update.
     cli::done(three, &["maintenance", "enable", three.name()]).await;
-    cli::done(three, &["maintenance", "enable", one.name()]).await;
+    cli::done(three, &["maintenance", "enable", one.name(), "--no-wait"]).await;
     service_shows(three, "it is on its replica", |it| it["node"] == two.name() && it["state"] == "started")
         .await;
     let record = fixture::wait_for(three, "100", State::Current).await;
@@ -98,6 +98,10 @@ async fn long_a_drain_of_either_node_leaves_the_vm_protected() {
         [("enable", one, two, three), ("disable", one, one, three), ("enable", three, one, two)]
     {
         cli::done(two, &["maintenance", command, node.name()]).await;
+        if command == "enable" {
+            let record = fixture::record(two, "100").await;
+            assert_eq!((record.state, &*record.replica), (State::Current, replica.name()), "the drain waits");
+        }
         is_protected(primary, replica).await;
         fixture::writes(primary, "100").await;
         fixture::assert_has_acknowledged(primary, replica, "100");

@@ -62,6 +62,7 @@ async fn any_other_migration_copies_the_disks(lab: &Lab) {
     assert!(why.contains("--with-local-disks"), "{why}");
     assert_eq!(record(first, "101").await.state, State::Current);
     qm_line(first, "migrate 101 hp3 --online --with-local-disks").await;
+    assert_eq!(record(third, "101").await.state, State::Current, "the command waits for the replica");
     writes(third, "101").await;
     assert_protected(third, second, "101").await;
     assert_eq!(files(first, "101"), [""; 0]);
