@@ -63,14 +63,26 @@ pub(crate) async fn destroy(
     remove_replicas(&guests.replication, vmid).await;
     // First the configuration: a guest without disks could not be told from one whose disks are lost.
     let (operation, mut contention) = (guests.volumes.journal.begin(vmid), Contention::default());
+    let mut has_room = true;
     loop {
-        let entries = delete_entries(guests, vmid, purge).await?;
+        let mut entries = delete_entries(guests, vmid, purge).await?;
+        if has_room {
+            request_deletion(guests, vmid, &mut entries).await?;
+        }
         match guest.delete(&operation, &volumes, entries).await {
             // Other guests share the files of HA and of the jobs. A change of this guest's own configuration voids the checks above.
             Err(Error::Registry(error))
                 if error.conflict().is_some()
                     && guests.load_latest_config(vmid).await?.version == guest.version
                     && contention.retry().await => {}
+            Err(Error::Registry(guestd_registry::Error::ConfigStore(status)))
+                if has_room && status.code() == tonic::Code::ResourceExhausted =>
+            {
+                has_room = false;
+                quorate_task::warn(format!(
+                    "the config store is full, so a copy of guest {vmid} may stay on another node; delete it with 'pvesm free'"
+                ));
+            }
             deleted => break deleted?,
         }
     }
@@ -95,7 +107,6 @@ pub(crate) async fn destroy(
 async fn delete_entries(guests: &Guests, vmid: Vmid, purge: bool) -> Result<Transaction, Error> {
     let mut transaction = Transaction::default();
     firewall::delete_rules(guests, vmid, &mut transaction).await?;
-    request_deletion(guests, vmid, &mut transaction).await?;
     forget_guest(guests, vmid, &mut transaction).await?;
     if purge {
         self::purge(guests, vmid, &mut transaction).await?;
