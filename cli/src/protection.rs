@@ -63,9 +63,10 @@ async fn poll(after: After<'_>, client: &Client) -> Result<(), Status> {
             client.with_new_deadline().request(ListReplicationJobsRequest { vmid, local_only: false });
         let jobs = service.list_replication_jobs(request).await?.into_inner().jobs;
         let mut waiting = Vec::new();
-        for job in jobs.iter().filter(|job| !job.source_unreachable) {
+        for job in &jobs {
             let Some(cause) = lack(job, after) else { continue };
-            if let Entry::Vacant(entry) = runs.entry(job.vmid)
+            if !job.source_unreachable
+                && let Entry::Vacant(entry) = runs.entry(job.vmid)
                 && *entry.insert(is_running(job.vmid, client).await?)
             {
                 note(format!(
