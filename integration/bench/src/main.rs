@@ -212,7 +212,7 @@ enum What {
         #[arg(long)]
         second_disk: Option<PathBuf>,
     },
-    /// Backups and a restore of a disk beside restic 0.18 or later, and a listing. It works in `--dir`, which must not exist.
+    /// Backups and a restore of a disk beside restic 0.18 or later, the worker's memory, and a listing. It needs a fresh cluster.
     Backup(backup::Load),
     /// Group messages and idle daemons beside corosync (Debian's), as root: a ring of three nodes of each, in network
     /// namespaces of their own, in turns. Medians and their ratios, as a table. It needs no playground.
@@ -240,7 +240,7 @@ async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let playground = || Playground::open(&args.dir).context("is the playground up?");
     match args.what {
-        What::Backup(load) => backup::run(&args.dir, &load).await,
+        What::Backup(load) => backup::run(&playground()?, &load).await,
         What::Ring { rounds, transport, only } => ring::run(rounds, transport, &only).await,
         What::Writes { count, callers, size, node } => {
             writes::run(&playground()?, &node, writes::Load { count, callers, size }).await

@@ -1,5 +1,11 @@
 //! A disk of real files is backed up and restored: by the backup worker through `qemu-nbd`, and by restic with its defaults,
 //! in turns. Both end with their data on stable storage. Creating a storage or a repository of restic is not measured.
+//!
+//! The worker's backups are a day apart, so an increment also reads its share of the clean chunks and of the packs.
+//! `nodes.rs` repeats the work with the commands, and `large.rs` has the memory for a large disk and the long listing.
+
+mod large;
+mod nodes;
 
 use std::{
     fs::{self, File},
@@ -11,13 +17,14 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use playground::Playground;
 use quorate_backup::{
     CHUNK_MIN, Place, Secret, Target, Worker,
-    operation::{Changes, Connect, DiskSource, DiskTarget, Export, List, Restore, Save, Saved},
+    operation::{Changes, Connect, DiskSource, DiskTarget, Export, Restore, Save, Saved},
 };
 use tokio::{
     process::{Child, Command},
-    time::sleep,
+    time::{sleep, timeout},
 };
 
 use crate::report::median;
@@ -46,6 +53,9 @@ pub(crate) struct Load {
     /// Backups in the listing, of which each guest has 20.
     #[arg(long, default_value_t = 5000)]
     backups: i64,
+    /// The size of the disk with which the worker's memory is measured, in GiB.
+    #[arg(long, default_value_t = 1024)]
+    large: u64,
 }
 
 struct Bench<'a> {
@@ -55,19 +65,19 @@ struct Bench<'a> {
     target: Target,
 }
 
-/// Works in `directory`, which must not exist.
-pub(crate) async fn run(directory: &Path, load: &Load) -> anyhow::Result<()> {
+pub(crate) async fn run(playground: &Playground, load: &Load) -> anyhow::Result<()> {
+    let directory = &playground.dir().join("backup");
     fs::create_dir(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let (place, cache) = (Place::Directory(directory.join("ours")), directory.join("cache"));
     let target = Target { place, password: Secret(PASSWORD.into()), login: None, proxy: None, cache };
     let worker = Worker::at(playground::bin_dir()?.join("quorate-daemons"));
-    let result = Bench { load, directory, worker, target }.report().await;
+    let result = Bench { load, directory, worker, target }.report(playground).await;
     fs::remove_dir_all(directory)?;
     result
 }
 
 impl Bench<'_> {
-    async fn report(&self) -> anyhow::Result<()> {
+    async fn report(&self, playground: &Playground) -> anyhow::Result<()> {
         println!("{}", self.restic(&["version"]).await?.trim());
         self.write_image()?;
         let (mut rounds, mut size) = (Vec::new(), 0.0);
@@ -77,13 +87,20 @@ impl Bench<'_> {
             size = ratio;
         }
         println!("| work | restic, s | Quorate, s | ratio | ratio of CPU time |\n|---|---:|---:|---:|---:|");
+        let figure = |row: usize, who: usize, which: usize| {
+            median(rounds.iter().map(|rows| rows[row][who][which]).collect())
+        };
         for (row, name) in ROWS.iter().enumerate() {
-            let figure =
-                |who: usize, which: usize| median(rounds.iter().map(|rows| rows[row][who][which]).collect());
-            let (theirs, ours, cpu) = (figure(0, 0), figure(1, 0), figure(0, 1) / figure(1, 1).max(0.01));
+            let (theirs, ours) = (figure(row, 0, 0), figure(row, 1, 0));
+            let cpu = figure(row, 0, 1) / figure(row, 1, 1).max(0.01);
             println!("| {name} | {theirs:.2} | {ours:.2} | {:.1} | {cpu:.1} |", theirs / ours);
         }
+        for (name, row, ours) in self.commands(playground).await? {
+            let theirs = figure(row, 0, 0);
+            println!("| {name} | {theirs:.2} | {ours:.2} | {:.1} | |", theirs / ours);
+        }
         println!("The first backup has {size:.2} times the size of restic's.");
+        self.memory().await?;
         self.listing().await
     }
 
@@ -117,7 +134,7 @@ impl Bench<'_> {
                 Changes::Unknown(String::new())
             };
             let (theirs, _) = timed(self.restic(&["backup", "disk.raw"])).await?;
-            let (ours, saved) = timed(self.save(step.cast_signed(), changes)).await?;
+            let (ours, (saved, _)) = timed(self.save(step.cast_signed(), changes)).await?;
             ensure!(
                 saved.disks[0].full_read.is_none() == (step == 1),
                 "unexpected way of reading: {saved:?}"
@@ -155,12 +172,17 @@ impl Bench<'_> {
         Ok((rows, size))
     }
 
+    /// The start of every hundredth chunk.
+    fn changed_offsets(&self, shift: u64) -> Vec<u64> {
+        (shift % 100 * u64::from(CHUNK_MIN)..self.load.data << 21).step_by(100 * CHUNK_MIN as usize).collect()
+    }
+
     /// Overwrites a part of every hundredth chunk with data from elsewhere.
     fn change(&self, shift: u64) -> io::Result<Vec<(u64, u64)>> {
         let image = File::options().read(true).write(true).open(self.directory.join("disk.raw"))?;
         let (data, mut buffer, mut ranges) =
             (self.load.data << 20, vec![0; WRITE_BYTES as usize], Vec::new());
-        for offset in (shift % 100 * u64::from(CHUNK_MIN)..2 * data).step_by(100 * CHUNK_MIN as usize) {
+        for offset in self.changed_offsets(shift) {
             image.read_exact_at(&mut buffer, (offset * 7 + 12_345) % (data - WRITE_BYTES))?;
             image.write_all_at(&buffer, offset)?;
             ranges.push((offset, WRITE_BYTES));
@@ -168,9 +190,10 @@ impl Bench<'_> {
         image.sync_all().map(|()| ranges)
     }
 
-    async fn save(&self, step: i64, changes: Changes) -> anyhow::Result<Saved> {
+    /// Returns the worker's result, and its peak memory in KiB.
+    async fn save(&self, step: i64, changes: Changes) -> anyhow::Result<(Saved, u64)> {
         let (mut server, export) = self.export("disk.raw").await?;
-        let (bytes, token) = (self.load.data << 21, Some(step.to_string()));
+        let (bytes, token) = (self.directory.join("disk.raw").metadata()?.len(), Some(step.to_string()));
         let disks = vec![DiskSource {
             name: "scsi0".into(),
             volume: "disk.raw".into(),
@@ -180,9 +203,17 @@ impl Bench<'_> {
             changes,
         }];
         let save = Save { repository: "vm-100".into(), time: step * DAY, disks, ..Save::default() };
-        let saved = self.worker.run(&self.target, save, drop).await?;
+        let (worker, mut peak) = (self.worker.start(&self.target, save).await?, 0);
+        let pid = worker.id().context("the worker has ended")?;
+        let mut finished = Box::pin(worker.finish(drop));
+        let saved = loop {
+            peak = peak.max(large::peak_memory(pid).unwrap_or(0));
+            if let Ok(result) = timeout(Duration::from_millis(10), &mut finished).await {
+                break result?;
+            }
+        };
         server.wait().await?;
-        Ok(saved)
+        Ok((saved, peak))
     }
 
     /// Starts a server for one connection.
@@ -218,21 +249,6 @@ impl Bench<'_> {
             .context("cannot run restic")?;
         ensure!(output.status.success(), "restic {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-    }
-
-    async fn listing(&self) -> anyhow::Result<()> {
-        self.worker.run(&self.target, Connect { create: true }, drop).await?;
-        for number in 0..self.load.backups {
-            let save = Save { repository: format!("vm-{}", number / 20), time: number, ..Save::default() };
-            self.worker.run(&self.target, save, drop).await?;
-        }
-        fs::remove_dir_all(&self.target.cache)?;
-        for cache in ["without", "with"] {
-            let ([seconds, _], listing) =
-                timed(async { Ok(self.worker.run(&self.target, List::default(), drop).await?) }).await?;
-            println!("Listing {} backups {cache} the cache takes {seconds:.2} s.", listing.backups.len());
-        }
-        Ok(())
     }
 }
 
