@@ -83,6 +83,8 @@ impl<'a> Packer<'a> {
 
     /// Stores a directory, unless the repository has an intact copy: a damaged one would make the whole backup useless.
     pub(crate) fn add_tree(&self, nodes: Vec<Node>) -> Result<Id> {
+        // The directory of a large disk needs as much memory as these buffers.
+        self.state.lock().spare.clear();
         let (blob, mut codec) = (tree::encode(nodes), Codec::new(&self.repository.key));
         if blob.len() > BlobKind::Tree.bytes_max() as usize {
             return Err(ErrorKind::Invalid.error("the backup has too many chunks"));
