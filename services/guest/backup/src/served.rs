@@ -3,7 +3,6 @@
 //! That worker outlives guestd, as the VM does, and ends by itself once nothing has used it for a while.
 
 use std::{
-    collections::BTreeSet,
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
@@ -23,11 +22,18 @@ use quorate_backup::{
     Event, Running, Worker,
     operation::{Relabel, Serve},
 };
-use quorate_daemon::telemetry::chain;
+use quorate_daemon::{
+    client::{DEADLINE, deadline},
+    telemetry::chain,
+};
 use quorate_formats::{
     content::FileId,
-    guest::{VmConfig, live_restore::LiveRestore},
+    guest::{
+        VmConfig,
+        live_restore::{self, LiveRestore},
+    },
 };
+use quorate_proto::config::v1::GetGuestPropertiesRequest;
 use quorate_storage::served;
 use quorate_types::Vmid;
 use tokio::{net::UnixStream, sync::Mutex, time::sleep};
@@ -181,7 +187,9 @@ fn sockets(registry: &Registry) -> std::vec::IntoIter<PathBuf> {
     Vec::from_iter(entries.flatten().map(|entry| entry.path())).into_iter()
 }
 
-/// The VMs for which this node serves a backup, or has done so until its worker has crashed.
-pub fn guests(registry: &Registry) -> BTreeSet<Vmid> {
-    sockets(registry).filter_map(|socket| served::owner(&socket)).collect()
+/// The VMs of the cluster that still need a backup, whether or not they run.
+pub async fn guests(registry: &Registry) -> Result<Vec<Vmid>, tonic::Status> {
+    let request = GetGuestPropertiesRequest { vmid: 0, properties: vec![live_restore::KEY.to_owned()] };
+    let found = registry.store.status_client().get_guest_properties(deadline(request, DEADLINE)).await?;
+    Ok(found.into_inner().guests.iter().filter_map(|guest| Vmid::try_from(guest.vmid).ok()).collect())
 }

@@ -45,20 +45,22 @@ pub(super) async fn down(guests: &Guests) -> Result<Vec<Finding>, Error> {
     Ok(findings)
 }
 
-/// The VMs that run from their backups, and that no task is copying. Their workers are replaced if they have died.
-pub(super) async fn half_restored(guests: &Guests) -> Vec<Finding> {
+/// The VMs that need their backups, and that no task is copying. The worker of a running one is replaced if it has died.
+pub(super) async fn half_restored(guests: &Guests) -> Result<Vec<Finding>, tonic::Status> {
     let mut findings = Vec::new();
-    for vmid in guestd_backup::served::guests(guests).into_iter().filter(|vmid| !guests.tasks.is_busy(*vmid))
-    {
-        let loaded = guests.load_vm_config(vmid).await.ok().filter(|_| guests.is_running(vmid));
+    for vmid in guestd_backup::served::guests(guests).await? {
+        // A guest of another node does not load.
+        let loaded = guests.load_vm_config(vmid).await.ok().filter(|_| !guests.tasks.is_busy(vmid));
         if let Some(config) = loaded.map(|loaded| loaded.config)
             && let Some(LiveRestore { archive, disks }) = LiveRestore::of(&config)
         {
-            let registry = guests.registry.clone();
-            // A failure shows as the VM's disk errors.
-            tokio::spawn(async move { guestd_backup::served::revive(&registry, vmid, &config).await });
+            if guests.is_running(vmid) {
+                let registry = guests.registry.clone();
+                // A failure shows as the VM's disk errors.
+                tokio::spawn(async move { guestd_backup::served::revive(&registry, vmid, &config).await });
+            }
             let reason = format!(
-                "the restore of guest {vmid} was interrupted; it reads {} from its backup",
+                "the restore of guest {vmid} is incomplete; it still needs its backup for {}",
                 Vec::from_iter(disks.into_keys()).join(", ")
             );
             let remedy = format!("run 'qmrestore {archive} {vmid} --live-restore' on its node");
@@ -71,7 +73,7 @@ pub(super) async fn half_restored(guests: &Guests) -> Vec<Finding> {
             ));
         }
     }
-    findings
+    Ok(findings)
 }
 
 /// `None` for a guest that has left this node or become a template, and for an HA guest, which had restarts or reports.

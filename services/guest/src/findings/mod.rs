@@ -56,7 +56,8 @@ impl Checks {
             });
         let repositories = guestd_backup::checks::findings(guests).await.map_err(crate::error::Error::from);
         let mut findings = guests::of_processes(guests);
-        findings.extend(guests::half_restored(guests).await);
+        let restores = guests::half_restored(guests).await.map_err(|error| chain(&error));
+        findings.extend(checked(&guests.node, "live-restores", restores));
         findings.extend(self.hangs.run(guests));
         findings.extend(self.system.findings());
         let system = self.system.clone();

@@ -29,6 +29,14 @@ async fn volumes(node: &Node) -> usize {
     ok(node, "pvesm list local --content images").await.matches("local:").count()
 }
 
+/// Creates VM 100 with a disk of this format, and backs it up. Returns the disk's content and the backup's volume ID.
+async fn backed_up(node: &Node, format: &str) -> (Model, String) {
+    create(node, "100", &[]).await;
+    let model = Model::attach(node, format).await;
+    ok(node, "vzdump 100 --storage vault").await;
+    (model, newest(node).await)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vm_runs_from_its_backup_and_keeps_its_writes_through_a_power_loss() {
     if !has_tools() {
@@ -37,10 +45,7 @@ async fn a_vm_runs_from_its_backup_and_keeps_its_writes_through_a_power_loss() {
     let lab = Lab::cluster(1).await;
     let node = lab.node(1);
     let _vault = Vault::on_server(node, "restic").await;
-    create(node, "100", &[]).await;
-    let mut model = Model::attach(node, "raw").await;
-    ok(node, "vzdump 100 --storage vault").await;
-    let archive = newest(node).await;
+    let (mut model, archive) = backed_up(node, "raw").await;
     qm_line(node, "destroy 100").await;
 
     let slowly = [archive.as_str(), "100", "--live-restore", "--trust-archive", "--bwlimit", "1"];
@@ -66,8 +71,8 @@ async fn a_vm_runs_from_its_backup_and_keeps_its_writes_through_a_power_loss() {
     {
         assert!(refused(node, command, "GUEST_RESTORING").await.contains("--live-restore"));
     }
-    done(node, &["start", "100"]).await;
     appears(node, "GUEST_RESTORING", "guest 100").await;
+    done(node, &["start", "100"]).await;
     model.write(node, (3 * MIB, 4096), 3).await;
     let qemu = pid(node, "100").await;
     // Another restore of the backup does not end its protection, and `--force` does not discard the VM's writes.
@@ -96,11 +101,9 @@ async fn long_a_live_restore_keeps_the_old_disks_and_outlives_its_worker() {
     }
     let lab = Lab::cluster(1).await;
     let node = lab.node(1);
-    let _vault = Vault::in_directory(node).await;
-    create(node, "100", &[]).await;
-    let mut model = Model::attach(node, "qcow2").await;
-    ok(node, "vzdump 100 --storage vault").await;
-    let (archive, mut restored) = (newest(node).await, Model(model.0.clone()));
+    let vault = Vault::in_directory(node).await;
+    let (mut model, archive) = backed_up(node, "qcow2").await;
+    let mut restored = Model(model.0.clone());
     model.write_offline(node, (0, MIB), 1).await;
     let old = image(node, "100", "scsi0").await;
     ok(node, "vzdump 100 --storage local").await;
@@ -123,7 +126,8 @@ async fn long_a_live_restore_keeps_the_old_disks_and_outlives_its_worker() {
     let (said, ()) = tokio::join!(run(node, "qmrestore", &slowly), interrupt);
     assert!(!said.ok && (said.out + &said.err).contains("repeat the command"));
 
-    // A stopped VM's disks are complete for a backup, and for a move.
+    // A stopped VM's disks are complete for a backup, for a clone and for a move.
+    restored.back_up(node, &vault, "").await;
     ok(node, "pvesm set vault --prune-backups keep-last=1").await;
     let other = ok(node, "qm clone 100 101 --full").await;
     assert!(content(&image(node, "101", "scsi0").await).await == restored.0, "{other}");
