@@ -241,6 +241,18 @@ until_true sh -c "systemctl --no-pager status pve-cluster | grep 'waiting for a 
 cp /root/corosync.conf /etc/corosync/corosync.conf
 until_true pvecm status
 
+step "a VM and the config store are backed up to a restic storage, for the recovery after the purge"
+mkdir /srv/vault
+echo secret >/srv/password
+until_true pvesm add restic vault --repository /srv/vault --password-file /srv/password
+until_true qm create 100 --memory 16 --scsi0 local:0.001,format=raw
+disk="$(pvesm path local:100/vm-100-disk-0.raw)"
+dd if=/dev/urandom of="$disk" bs=64K count=1 conv=notrunc status=none
+cp "$disk" /srv/disk.raw
+has "$(vzdump 100 --storage vault 2>&1)" 'the config store is saved'
+qm destroy 100 || fail "qm destroy"
+pvesm remove vault || fail "pvesm remove"
+
 step "installed again over itself, the services run again"
 before="$(systemctl show --property MainPID --value quorate-quorumd)"
 dpkg --install /quorate.deb || fail "dpkg --install, again"
@@ -272,7 +284,7 @@ dpkg --remove quorate
 ! systemctl is-active quorate-membershipd >/dev/null || fail "membershipd runs on"
 [ -d /var/lib/quorate/configd ] && [ -e /etc/quorate/node.toml ] || fail "removal took more than programs"
 dpkg --purge quorate
-for path in /var/lib/quorate /etc/quorate /etc/default/quorate /etc/corosync /run/quorate /etc/systemd/system/corosync.service; do
+for path in /var/lib/quorate /var/cache/quorate /etc/quorate /etc/default/quorate /etc/corosync /run/quorate /etc/systemd/system/corosync.service; do
     [ ! -e $path ] && [ ! -L $path ] || fail "$path is still there"
 done
 
@@ -325,4 +337,11 @@ ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
 pvecm updatecerts --link-ssh || fail "pvecm updatecerts --link-ssh"
 [ "$(readlink /root/.ssh/authorized_keys)" = /etc/pve/priv/authorized_keys ] || fail "authorized_keys is not linked"
 ssh-keygen -F hp1 -f /etc/ssh/ssh_known_hosts >/dev/null || fail "the host key is not in ssh_known_hosts"
+
+step "pvecm recover reads that storage in the sandbox of clusterd, and names the limits of that"
+cp -a /srv/vault /home/vault
+has "$(pvecm recover /home/vault --password-file /srv/password --dry-run 2>&1 || true)" 'none below /home'
+pvecm recover /srv/vault --password-file /srv/password --force || fail "pvecm recover"
+cmp "$disk" /srv/disk.raw || fail "the recovered disk differs"
+has "$(pveum user list)" carl@pam
 touch /passed

@@ -24,6 +24,9 @@ use crate::error::{Error, Result};
 
 /// The directory, below clusterd's own, for the worker's keys and its output.
 pub(super) const SCRATCH: &str = "recovery";
+/// The limits of clusterd's unit, which the worker inherits. An administrator's shell does not have them.
+const SANDBOX: &str =
+    "a recovery reads only files that root owns or that all can read, and none below /home, /tmp or /var/tmp";
 
 /// The place of the repositories, with its credentials.
 #[derive(Debug)]
@@ -87,9 +90,14 @@ impl Repository {
 
     /// Runs a request of the worker.
     pub(super) async fn run<O: Operation>(&self, operation: O) -> Result<O::Output> {
-        self.worker.run(&self.target, operation, drop).await.map_err(|error| match error.kind {
-            ErrorKind::NotFound => Error::new(Code::NotFound, Reason::Archive, error.message),
-            _ => Error::precondition(Reason::StorageUnusable, error.message),
+        self.worker.run(&self.target, operation, drop).await.map_err(|error| {
+            let is_hidden = matches!(self.target.place, Place::Directory(_))
+                && matches!(error.kind, ErrorKind::Denied | ErrorKind::NotFound);
+            let message = if is_hidden { format!("{}; {SANDBOX}", error.message) } else { error.message };
+            match error.kind {
+                ErrorKind::NotFound => Error::new(Code::NotFound, Reason::Archive, message),
+                _ => Error::precondition(Reason::StorageUnusable, message),
+            }
         })
     }
 
