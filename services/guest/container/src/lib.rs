@@ -16,7 +16,8 @@
 //! | `limits.rs` | changing the limits of a running container |
 //! | `users.rs` | the IDs of an unprivileged container, and its path to the stage |
 //! | `root_fs.rs` | confined access to a container's files |
-//! | `volumes.rs` | locating, formatting, freezing and copying volumes |
+//! | `volumes.rs` | locating, formatting and freezing volumes |
+//! | `image_copy.rs`, `write_tracker.rs` | copying volumes while the container runs; the blocks that it writes meanwhile |
 //! | `host_mount.rs`, `file_systems.rs` | `pct mount`; `pct df` and `pct fstrim` |
 //! | `devices.rs`, `mknod.rs` | devices of the host; creating device nodes for a container |
 //! | `network.rs`, `interfaces.rs` | veth devices on bridges; the interfaces inside a container |
@@ -32,6 +33,7 @@ mod error;
 pub mod file_systems;
 mod guard;
 pub mod host_mount;
+mod image_copy;
 mod image_lock;
 mod interfaces;
 mod late_writes;
@@ -49,6 +51,7 @@ mod stop;
 mod suspension;
 mod users;
 pub mod volumes;
+mod write_tracker;
 
 pub use self::{
     container::{Container, RUN_STATE_FILE},

@@ -1,8 +1,7 @@
-//! A container's volumes: locating, formatting and copying them.
+//! A container's volumes: locating, formatting and freezing them.
 
 use std::{
     ffi::OsStr,
-    fs,
     os::unix::fs::chown,
     path::{Path, PathBuf},
     process::Stdio,
@@ -10,7 +9,7 @@ use std::{
 
 use guest_core::container::IdMap;
 use guestd_host::Error as HostError;
-use guestd_volumes::{Error as VolumeError, Held, Storages, blocking, tracking::tracked};
+use guestd_volumes::{Error as VolumeError, Storages, blocking, tracking::tracked};
 use quorate_formats::guest::{
     container::{Mount, ROOTFS, Source},
     keys::KeyError,
@@ -25,7 +24,6 @@ use tokio::{
 use crate::{
     Containers,
     error::Error,
-    loop_device::is_device,
     stage::{self, Located},
 };
 
@@ -102,32 +100,6 @@ impl Containers {
         Ok(Destination { path: new.path.clone(), is_zeroed })
     }
 
-    /// Copies images as of one instant, each to its path. If the container has them mounted, its writes block meanwhile.
-    pub async fn copy_images(&self, vmid: Vmid, copies: &[(Located, Destination)]) -> Result<(), Error> {
-        let sources: Vec<Located> = copies.iter().map(|(from, _)| from.clone()).collect();
-        let freezer = self.freeze(vmid, &sources).await?;
-        let mut written = Vec::new();
-        for (from, to) in copies {
-            let (source, target) =
-                (self.storages.place_of(&from.path).await, self.storages.place_of(&to.path).await);
-            // Opened first, because a later descriptor would not get a write error that `tune2fs` has already received.
-            let path = to.path.clone();
-            let file =
-                target.io_as(move || fs::File::open(&path).map(Held::new).map_err(Error::file(path))).await?;
-            written.push((to.path.clone(), target.clone(), file));
-            let copied = source.watch(target.watch(copy_image(&from.path, to))).await??;
-            copied.map_err(|reason| volume_failed(&from.mount, reason))?;
-        }
-        if let Some(freezer) = freezer {
-            thaw(vmid, freezer).await?;
-        }
-        for (path, place, file) in written {
-            place.watch(clear_mount_mark(&path)).await?;
-            place.io_as(move || file.into_inner().sync_all().map_err(Error::file(path))).await?;
-        }
-        Ok(())
-    }
-
     /// Freezes those images that the container has mounted, until the returned process is waited for or dropped.
     pub async fn freeze(&self, vmid: Vmid, images: &[Located]) -> Result<Option<Child>, Error> {
         let (container, mut directories) = (self.get(vmid), Vec::new());
@@ -176,7 +148,7 @@ impl Containers {
 }
 
 /// Starts a script that holds a state until its input ends, and waits for the line by which it reports that state.
-async fn start_helper(mut command: Command, name: &str) -> Result<Child, String> {
+pub(crate) async fn start_helper(mut command: Command, name: &str) -> Result<Child, String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
     let mut helper = command.spawn().map_err(|error| format!("cannot run {name}: {error}"))?;
     if helper.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {
@@ -194,21 +166,6 @@ pub async fn thaw(vmid: Vmid, mut freezer: Child) -> Result<(), Error> {
     }
     let reason = "its file systems were thawed during the copy, as happens when an HA lease expires; retry";
     Err(Error::container(vmid, ROOTFS)(reason.to_owned()))
-}
-
-async fn copy_image(from: &Path, to: &Destination) -> Result<(), String> {
-    if !is_device(from) && !is_device(&to.path) {
-        return run("cp", &["--reflink=auto".as_ref(), from.as_os_str(), to.path.as_os_str()]).await;
-    }
-    let (input, output) = (format!("if={}", from.display()), format!("of={}", to.path.display()));
-    let conversion = if to.is_zeroed { "conv=notrunc,sparse" } else { "conv=notrunc" };
-    let mut arguments = vec![input.as_str(), output.as_str(), "ibs=4M", "obs=64K", conversion, "status=none"];
-    // The page cache of a mounted device does not follow the writes to its files.
-    arguments.extend(is_device(from).then_some("iflag=direct"));
-    // Cached writes would keep filling a thin pool after a cancel.
-    arguments.extend(is_device(&to.path).then_some("oflag=direct"));
-    let arguments: Vec<&OsStr> = arguments.into_iter().map(OsStr::new).collect();
-    run("dd", &arguments).await
 }
 
 /// The copy or snapshot of a mounted image is marked as in use, which would delay its first mount.
@@ -241,7 +198,7 @@ pub fn volume_failed(mount: &Mount, reason: String) -> Error {
 /// Runs a program whose duration grows with the size of a volume. Dropping the future kills it.
 pub async fn run(program: &str, arguments: &[&OsStr]) -> Result<(), String> {
     let package = match program {
-        "cp" | "dd" => "coreutils",
+        "cp" | "dd" | "sync" => "coreutils",
         "losetup" | "nsenter" => "util-linux",
         _ => "e2fsprogs",
     };

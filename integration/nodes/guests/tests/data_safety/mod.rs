@@ -7,6 +7,7 @@ pub(crate) mod backups;
 mod busy;
 mod containers;
 mod leftovers;
+mod live_copies;
 mod mirrors;
 mod model;
 mod moves;
@@ -41,7 +42,7 @@ case "$*" in *"$(cat "$here/hold-$program")"*) mv "$here/hold-$program" "$here/h
 while [ -e "$here/held" ]; do sleep 0.05; done
 "#;
 
-/// A cluster with the shared storages `nas` and `other`, whose `qemu-img` and `tar` can be held up.
+/// A cluster with the shared storages `nas` and `other`, whose `cp`, `qemu-img` and `tar` can be held up.
 struct Fixture {
     lab: Lab,
     directory: TempDir,
@@ -52,7 +53,7 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let open = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
         open(directory.path());
-        for program in ["qemu-img", "tar"].map(|name| directory.path().join(name)) {
+        for program in ["cp", "qemu-img", "tar"].map(|name| directory.path().join(name)) {
             fs::write(&program, WRAPPER).unwrap();
             open(&program);
         }
