@@ -13,7 +13,7 @@
 //! | `preflight.rs` | creates the record, locks the guest, checks both nodes |
 //! | `source.rs`, `source/` | source side: the move of a replica that must come first, the driver of the state machine and the executor of its outputs |
 //! | `peer_grpc.rs`, `receive.rs` | target side: the peer service; volume allocation and the incoming QEMU |
-//! | `tunnel.rs`, `throttle.rs`, `fd_passing.rs` | data connections, bandwidth limit, handing a connection to QEMU |
+//! | `tunnel.rs`, `relay.rs`, `throttle.rs`, `fd_passing.rs` | data connections, their threads, bandwidth limit, handing a connection to QEMU |
 //! | `incoming.rs` | target side: the journal, and the decision to resume or discard |
 //! | `recovery.rs` | migrations interrupted by a daemon restart or the loss of the source |
 //! | `records.rs`, `events.rs` | migration records in the config store; progress events |
@@ -37,6 +37,7 @@ mod preflight;
 mod receive;
 mod records;
 mod recovery;
+mod relay;
 mod source;
 mod tasks;
 mod throttle;

@@ -18,10 +18,7 @@ use quorate_pki::transfer::{bind, connect, set_socket_options};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::ServerName;
 use tokio::{
-    io::{
-        AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
-        copy_bidirectional_with_sizes,
-    },
+    io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::{TcpStream, UnixStream},
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream, server};
@@ -31,11 +28,10 @@ use tonic::service::Routes;
 
 use crate::{
     fd_passing::{GuestSocket, pass_fd},
-    throttle::{Throttle, Throttled},
+    relay::{self, BUFFER},
+    throttle::Throttle,
 };
 
-/// Read buffer size.
-const BUFFER: usize = 256 * 1024;
 /// `TCP_NOTSENT_LOWAT`: unsent bytes that the kernel may queue.
 const NOTSENT_LOWAT: u32 = 512 * 1024;
 /// HTTP/2 flow control window for volume copies.
@@ -95,24 +91,22 @@ async fn outgoing(
     tunnel_client: TunnelClient,
     channel: &str,
     transport: Transport,
-    mut qemu: UnixStream,
+    qemu: UnixStream,
 ) -> io::Result<()> {
-    let chunk_size = tunnel_client.throttle.chunk_size(BUFFER);
-    // Only what QEMU sends is limited.
-    let (from_qemu, to_qemu) = qemu.split();
-    let throttled = tokio::io::join(Throttled::new(from_qemu, tunnel_client.throttle.clone()), to_qemu);
     match transport {
         Transport::Plain => {
             let mut stream = tunnel_client.dial(transport).await?;
             stream.write_all(tunnel_client.header(channel).as_bytes()).await?;
             if channel == MEMORY_FD {
                 with_timeout(read_line(&mut stream)).await?;
-                drop(throttled);
                 return pass_fd(stream, qemu).await;
             }
-            proxy(throttled, stream, chunk_size).await
+            relay::on_thread(qemu, stream, |stream| stream, tunnel_client.throttle).await
         }
-        Transport::Tls => proxy(throttled, tunnel_client.connect_tls(channel).await?, chunk_size).await,
+        Transport::Tls => {
+            let stream = tunnel_client.connect_tls(channel).await?;
+            relay::on_thread(qemu, stream, |stream| stream.get_mut().0, tunnel_client.throttle).await
+        }
     }
 }
 
@@ -214,7 +208,10 @@ async fn incoming(server: TunnelServer, mut stream: TcpStream) -> io::Result<()>
         Transport::Plain => {
             let header = with_timeout(read_line(&mut stream)).await?;
             match authorize(&server, &header, Transport::Plain)? {
-                Destination::Qemu(socket) => proxy(connect_qemu(socket).await?, stream, BUFFER).await,
+                Destination::Qemu(socket) => {
+                    let qemu = connect_qemu(socket).await?;
+                    relay::on_thread(qemu, stream, |stream| stream, Throttle::default()).await
+                }
                 Destination::PassFd(socket) => {
                     let socket = GuestSocket::bind(socket)?;
                     stream.write_all(b"\n").await?;
@@ -231,7 +228,11 @@ async fn incoming(server: TunnelServer, mut stream: TcpStream) -> io::Result<()>
             let mut stream = with_timeout(acceptor.accept(BufReader::with_capacity(BUFFER, stream))).await?;
             let header = with_timeout(read_line(&mut stream)).await?;
             match authorize(&server, &header, Transport::Tls)? {
-                Destination::Qemu(socket) => proxy(connect_qemu(socket).await?, stream, BUFFER).await,
+                Destination::Qemu(socket) => {
+                    let qemu = connect_qemu(socket).await?;
+                    relay::on_thread(qemu, stream, |stream| stream.get_mut().0.get_mut(), Throttle::default())
+                        .await
+                }
                 Destination::PassFd(_) => Err(rejected()),
                 Destination::Volumes => serve_volumes(server.volumes.clone(), stream).await,
             }
@@ -258,7 +259,7 @@ async fn serve_volumes(routes: Routes, stream: server::TlsStream<BufReader<TcpSt
     let connection = tokio_stream::once(Ok::<_, io::Error>(served)).chain(tokio_stream::pending());
     tokio::select! {
         ended = server.serve_with_incoming_shutdown(connection, std::future::pending()) => ended.map_err(io::Error::other),
-        ended = proxy(pipe, stream, BUFFER) => ended,
+        ended = relay::copy(pipe, stream, BUFFER) => ended,
     }
 }
 
@@ -307,18 +308,6 @@ async fn read_line(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>>
 
 async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(HANDSHAKE_TIMEOUT, work).await?
-}
-
-/// Copies in both directions until both are closed. QEMU closing without a TLS shutdown is not an error.
-async fn proxy(
-    mut qemu: impl AsyncRead + AsyncWrite + Unpin,
-    mut other: impl AsyncRead + AsyncWrite + Unpin,
-    chunk_size: usize,
-) -> io::Result<()> {
-    match copy_bidirectional_with_sizes(&mut qemu, &mut other, chunk_size, BUFFER).await {
-        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -319,6 +319,21 @@ async fn a_migration_never_commits_after_the_host_has_lost_a_write() {
     counted(second, "100", 2).await;
 }
 
+/// Waits until each node's migrationd has this many threads that copy a connection.
+async fn relays_are(nodes: [&Node; 2], expected: usize) {
+    let count = |node: &Node| {
+        let threads = format!("/proc/{}/task", node.pid("migrationd").expect("it runs"));
+        let threads = std::fs::read_dir(threads).expect("it runs").flatten();
+        let names = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("comm")).ok());
+        names.filter(|name| name == "relay\n").count()
+    };
+    wait::until(&format!("each migrationd has {expected} relay threads"), async || {
+        let counts = nodes.map(count);
+        if counts == [expected; 2] { Ok(()) } else { Err(format!("{counts:?}")) }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_whose_target_dies_leaves_the_guest_running_where_it_was() {
     if !has_qemu() {
@@ -338,9 +353,12 @@ async fn a_migration_whose_target_dies_leaves_the_guest_running_where_it_was() {
             victim.filter(|_| listed.contains("precopy")).ok_or(listed)
         })
         .await;
+        // A throttled migration has one connection for memory.
+        relays_are([first, second], 1).await;
         kill(Pid::from_raw(victim), Signal::SIGKILL).expect("it runs");
     };
     let (said, ()) = tokio::join!(qm(first, &slow), strike);
+    relays_are([first, second], 0).await;
     // The source's QEMU, the tunnel and the target's daemon all notice it; who is first gives the reason.
     let reasons =
         ["TARGET_LOST", "MIGRATION_FAILED", "TUNNEL_BROKEN"].map(|reason| format!("error[{reason}]"));
