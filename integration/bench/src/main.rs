@@ -190,6 +190,15 @@ enum What {
         #[arg(long, default_value_t = 256)]
         memory: u64,
     },
+    /// All VMs leave a node: by QEMU alone with multifd and TLS, and by maintenance. It needs a fresh cluster of three nodes.
+    Drain {
+        /// VMs in all.
+        #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=100))]
+        guests: u32,
+        /// Memory of each, in MiB.
+        #[arg(long, default_value_t = 64)]
+        memory: u64,
+    },
     /// A disk is copied between two storages: by `qemu-img convert`, and by `qm disk move`.
     Disks {
         /// Copies of each kind.
@@ -278,6 +287,7 @@ async fn main() -> anyhow::Result<()> {
         What::Migration { rounds, memory } => {
             migration::run(&playground()?, migration::Load { rounds, memory }).await
         }
+        What::Drain { guests, memory } => migration::drain::run(&playground()?, guests, memory).await,
         What::Disks { rounds, data } => disks::run(&playground()?, rounds, data).await,
         What::Replication { rounds, data, second_disk } => {
             replication::run(&playground()?, rounds, data, second_disk.as_deref()).await

@@ -2,6 +2,7 @@
 //! after the other in each round, so that what else the machine does meets all of them; medians count. On a busy machine compare
 //! only CPU time: that of the process which carries the memory at the source, for each GB.
 
+pub(crate) mod drain;
 mod ours;
 mod qemu;
 mod ssh;
@@ -202,7 +203,7 @@ impl Bench<'_> {
 
     /// Quorate: there in clear, back encrypted.
     async fn ours(&self) -> anyhow::Result<(Measure, Measure)> {
-        ours::start(self.first).await?;
+        ours::start(self.first, VMID).await?;
         let serial = |node: &Node| node.root().run_dir().join(format!("guests/{VMID}/serial.log"));
         counts(&serial(self.first)).await?;
         let insecure =
@@ -216,7 +217,7 @@ impl Bench<'_> {
 
     /// How much is sent with a limit, as a share of it: the guest's memory takes some seconds.
     async fn limited(&self) -> anyhow::Result<f64> {
-        ours::start(self.first).await?;
+        ours::start(self.first, VMID).await?;
         counts(&self.first.root().run_dir().join(format!("guests/{VMID}/serial.log"))).await?;
         let limit = (self.load.memory << 20) / LIMITED.as_secs();
         let kind = MigrationType::Secure;
@@ -235,7 +236,7 @@ pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<(
     share(playground, &directory.join("shared")).await?;
     let socket = directory.join("witness.sock");
     let witness = Witness::listen(&socket)?;
-    ours::create(first, load.memory, &socket).await?;
+    ours::create(first, VMID, load.memory, Some(&socket)).await?;
     let bench = Bench { first, second, directory, load, witness };
     let mut plain = Kind::new("QEMU alone over TCP");
     let mut tunnel = Kind::new("QEMU through an ssh tunnel");

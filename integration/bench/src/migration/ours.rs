@@ -19,13 +19,18 @@ use tokio::process::Command;
 use super::{Measure, VMID, witness::Witness};
 
 /// Makes the guest on a node; its disk lies on a storage that all nodes see.
-pub(super) async fn create(node: &Node, memory: u64, witness: &Path) -> anyhow::Result<()> {
-    let vmid = VMID.to_string();
+pub(super) async fn create(
+    node: &Node,
+    vmid: u32,
+    memory: u64,
+    witness: Option<&Path>,
+) -> anyhow::Result<()> {
+    let vmid = vmid.to_string();
     let disk = format!("shared:{vmid}/vm-{vmid}-disk-0.raw");
     let mut command = Command::from(node.command("qm"));
     command.args(["create", &vmid, "--memory", &memory.to_string(), "--vga", "none", "--kvm", "0"]);
-    let args =
-        format!("-chardev file,id=t,path=serial.log -serial chardev:t -qmp unix:{}", witness.display());
+    let witness = witness.map(|socket| format!(" -qmp unix:{}", socket.display())).unwrap_or_default();
+    let args = format!("-chardev file,id=t,path=serial.log -serial chardev:t{witness}");
     command.args(["--virtio0", &disk, "--args", &args]);
     let said = command.output().await.context("cannot run qm")?;
     ensure!(said.status.success(), "qm create: {}", String::from_utf8_lossy(&said.stderr));
@@ -33,8 +38,8 @@ pub(super) async fn create(node: &Node, memory: u64, witness: &Path) -> anyhow::
 }
 
 /// Starts the guest.
-pub(super) async fn start(node: &Node) -> anyhow::Result<()> {
-    let said = playground::shell::run_program(node, "qm", &["start", &VMID.to_string()], "").await;
+pub(super) async fn start(node: &Node, vmid: u32) -> anyhow::Result<()> {
+    let said = playground::shell::run_program(node, "qm", &["start", &vmid.to_string()], "").await;
     ensure!(said.code == Some(0), "qm start: {}", said.err);
     Ok(())
 }
