@@ -298,4 +298,14 @@ async fn defaults(node: &Node) {
     assert_eq!(archives().await, "vma.zst vma.gz\n");
     sh(node, prune).await;
     assert_eq!(archives().await, "vma.gz\n");
+
+    // The oldest and the newest archive are damaged. A dry run opens only those that would stay.
+    let name = "vzdump-qemu-122-200${year}_01_01-00_00_00.vma.gz";
+    let copy = format!("for year in 2 3; do cp two/dump/*-120-*.vma.gz two/dump/{name}; done");
+    sh(node, &format!("{copy}; for year in 1 4; do touch two/dump/{name}; done")).await;
+    let kept = format!("{prune} --vmid 122 --dry-run | awk '$3 == \"keep\"' | grep -o '122-200.' | xargs");
+    assert_eq!(sh(node, &kept).await, "122-2003\n");
+    let left = format!("{prune} --vmid 122 >log; ls two/dump | grep -o '122-200.' | xargs");
+    assert_eq!(sh(node, &left).await, "122-2001 122-2003 122-2004\n");
+    sh(node, "rm two/dump/*-122-*").await;
 }

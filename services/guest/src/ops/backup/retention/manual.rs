@@ -1,6 +1,6 @@
 //! `pvesm prune-backups`: applies a policy to the archives on a storage, without a new backup.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use guest_core::archive::{Name, Retention, name::Timestamp};
 use guestd_volumes::{Vault, content::vault::Stored};
@@ -9,10 +9,7 @@ use quorate_proto::guest::v1::{GuestType, MarkedArchive, PruneMark, PruneOptions
 use quorate_storage::content::is_protected;
 use quorate_types::Vmid;
 
-use super::{
-    Identity, Since, delete, is_unmarked, own_archives, recorded_creation, repository, superfluous,
-    wall_clock,
-};
+use super::{Identity, Since, delete, is_unmarked, recorded_creation, repository, wall_clock};
 use crate::{
     checks::{access::Access, earlier_guests::administers},
     error::Error,
@@ -72,7 +69,7 @@ pub(crate) async fn prune(
     for group in groups {
         let created = recorded_creation(guests, group[0].vmid).await?;
         let (read, keep) = (directory.clone(), keep.clone());
-        for (name, mark) in storage.io(move || Ok(mark(&read, group, created, &keep))).await? {
+        for (name, mark) in storage.io(move || Ok(mark(&read, group, created, &keep, is_dry_run))).await? {
             if quorate_task::cancellation().is_cancelled() {
                 return Err(quorate_task::cancelled().into());
             }
@@ -113,29 +110,68 @@ async fn prune_repositories(
 }
 
 /// Decides on the archives of one VMID, sorted by time. The newest readable one identifies the guest.
+///
+/// Reading an archive starts a decompressor, so only those are read on which a deletion depends: none if the policy keeps all,
+/// and otherwise those that it keeps. The others are read only before they are deleted, so a dry run can mark one for removal
+/// that the real run then skips.
 fn mark(
     directory: &Path,
     names: Vec<Name>,
     created: Option<Timestamp>,
     keep: &Retention,
+    is_dry_run: bool,
 ) -> Vec<(Name, PruneMark)> {
     let now = wall_clock(&jiff::ZonedDateTime::now());
-    let newest = names.iter().copied().rfind(|name| {
-        name.begun <= now && is_unmarked(directory, *name) && Identity::read(directory, *name).is_some()
-    });
-    // Without a creation time, an older archive must evidently be of the same guest.
-    let since = |newest: Name| created.map_or(Since::FirstBackup(newest.begun), Since::Creation);
-    let own = newest
-        .map(|newest| own_archives(directory, names.clone(), newest, since(newest)).0)
-        .unwrap_or_default();
-    let removed = superfluous(&own, keep);
-    let mark = |name: Name| match name {
-        _ if is_protected(&directory.join(name.to_string())) => PruneMark::Protected,
-        _ if removed.contains(&name) => PruneMark::Remove,
-        _ if own.contains(&name) => PruneMark::Keep,
-        _ => PruneMark::Skipped,
+    let may_be_own = |name: Name| {
+        name.begun <= now && created.is_none_or(|time| time <= name.begun) && is_unmarked(directory, name)
     };
-    names.into_iter().map(|name| (name, mark(name))).collect()
+    let by_name = |name: Name| match name {
+        _ if is_protected(&directory.join(name.to_string())) => (name, PruneMark::Protected),
+        _ if may_be_own(name) => (name, PruneMark::Keep),
+        _ => (name, PruneMark::Skipped),
+    };
+    let mut marked: Vec<(Name, PruneMark)> = names.iter().copied().map(by_name).collect();
+    let superfluous = |counted: &[usize]| -> BTreeSet<usize> {
+        let times: Vec<Timestamp> = counted.iter().map(|index| names[*index].begun).collect();
+        keep.superfluous(&times).into_iter().map(|position| counted[position]).collect()
+    };
+    let mut counted: Vec<usize> =
+        (0..names.len()).filter(|index| marked[*index].1 == PruneMark::Keep).collect();
+    if superfluous(&counted).is_empty() {
+        return marked;
+    }
+    let mut newest_first = (0..names.len()).rev().filter(|index| may_be_own(names[*index]));
+    let guest = newest_first.find_map(|index| Some((index, Identity::read(directory, names[index])?)));
+    let is_own = |index: usize| {
+        guest.as_ref().is_some_and(|(newest, identity)| {
+            // Without a creation time, an older archive must evidently be of the same guest.
+            let since = created.map_or(Since::FirstBackup(names[*newest].begun), Since::Creation);
+            index == *newest || index < *newest && identity.owns(directory, names[index], since) == Some(true)
+        })
+    };
+    // Of several archives from the same second, the first counts as the newest.
+    counted.sort_by_key(|index| guest.as_ref().is_none_or(|(newest, _)| index != newest));
+    let mut verified = BTreeSet::new();
+    // An archive that turns out to be unreadable or foreign leaves its place to an older one.
+    let removed = loop {
+        let (removed, before) = (superfluous(&counted), counted.len());
+        counted.retain(|&index| {
+            let counts = removed.contains(&index)
+                || verified.contains(&index)
+                || is_own(index) && verified.insert(index);
+            if !counts {
+                marked[index].1 = PruneMark::Skipped;
+            }
+            counts
+        });
+        if counted.len() == before {
+            break removed;
+        }
+    };
+    for index in removed {
+        marked[index].1 = if is_dry_run || is_own(index) { PruneMark::Remove } else { PruneMark::Skipped };
+    }
+    marked
 }
 
 fn describe(storage: &str, name: Name, mark: PruneMark) -> MarkedArchive {
@@ -185,7 +221,7 @@ mod tests {
             );
             name.parse::<Name>().unwrap()
         });
-        let marked = mark(dir.path(), names.to_vec(), None, &"keep-last=1".parse().unwrap());
+        let marked = mark(dir.path(), names.to_vec(), None, &"keep-last=1".parse().unwrap(), false);
         assert_eq!(marked, [(names[0], PruneMark::Skipped), (names[1], PruneMark::Keep)]);
     }
 
@@ -200,8 +236,31 @@ mod tests {
         });
         fs::write(dir.path().join(text(2002) + ".protected"), "").unwrap();
         fs::write(dir.path().join(text(2005)), "").unwrap();
-        let marked = mark(dir.path(), names.to_vec(), None, &"keep-last=1".parse().unwrap());
+        let marked = mark(dir.path(), names.to_vec(), None, &"keep-last=1".parse().unwrap(), false);
         let marks = Vec::from_iter(marked.into_iter().map(|(_, mark)| mark));
         assert_eq!(marks, [Skipped, Protected, Remove, Keep, Skipped, Skipped]);
+    }
+
+    #[test]
+    fn only_the_archives_on_which_a_deletion_depends_are_read() {
+        use PruneMark::{Keep, Remove, Skipped};
+        let dir = tempfile::tempdir().unwrap();
+        let text = |year: u16| format!("vzdump-qemu-100-{year}_01_01-00_00_00.vma");
+        let names = [2001, 2002, 2003, 2004, 2005].map(|year| {
+            write_archive(&dir.path().join(text(year)), "smbios1: uuid=1\n");
+            text(year).parse::<Name>().unwrap()
+        });
+        // A damaged archive is skipped exactly if it has been read.
+        for year in [2001, 2004] {
+            fs::write(dir.path().join(text(year)), "").unwrap();
+        }
+        for (policy, is_dry_run, expected) in [
+            ("keep-last=5", true, [Keep; 5]),
+            ("keep-last=2", true, [Remove, Remove, Keep, Skipped, Keep]),
+            ("keep-last=2", false, [Skipped, Remove, Keep, Skipped, Keep]),
+        ] {
+            let marked = mark(dir.path(), names.to_vec(), None, &policy.parse().unwrap(), is_dry_run);
+            assert_eq!(Vec::from_iter(marked.into_iter().map(|(_, mark)| mark)), expected, "{policy}");
+        }
     }
 }

@@ -129,6 +129,15 @@ impl Identity {
         Self { uuid: identity::uuid(config), mac_addresses: identity::mac_addresses(config), name: given }
     }
 
+    /// Reads an archive, and returns whether it is of this guest; `None` if that is unknown.
+    fn owns(&self, directory: &Path, name: Name, since: Since) -> Option<bool> {
+        let other = Self::read(directory, name)?;
+        match since {
+            Since::FirstBackup(time) if name.begun < time => other.matches(self).then_some(true),
+            _ => Some(!other.contradicts(self, matches!(since, Since::Creation(_)))),
+        }
+    }
+
     /// Whether the two are evidently the same guest.
     fn matches(&self, other: &Self) -> bool {
         match (&self.uuid, &other.uuid) {
@@ -205,11 +214,7 @@ fn own_archives(directory: &Path, mut names: Vec<Name>, new: Name, since: Since)
         if matches!(since, Since::Creation(time) | Since::Meta(time) if name.begun < time) {
             return Some(false);
         }
-        let (own, other) = (own.as_ref()?, Identity::read(directory, name)?);
-        match since {
-            Since::FirstBackup(time) if name.begun < time => other.matches(own).then_some(true),
-            _ => Some(!other.contradicts(own, matches!(since, Since::Creation(_)))),
-        }
+        own.as_ref()?.owns(directory, name, since)
     };
     names.retain(|name| {
         let verdict = is_own(*name);
