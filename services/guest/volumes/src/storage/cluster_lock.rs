@@ -3,7 +3,7 @@
 //! Only one node can create the directory. Another node can break the lock once it has seen it unchanged for 120 s, which is
 //! longer than [`quorate_storage::LOCK_VALIDITY`], so a holder never has to refresh it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use prost_types::Timestamp;
@@ -18,7 +18,7 @@ use tokio::{
 };
 
 const DIRECTORY: &str = "priv/lock";
-/// How long a caller waits for the lock.
+/// How long a caller waits for one holder of the lock.
 const WAIT_MAX: Duration = Duration::from_secs(45);
 /// Deadline of one write. It is part of the margin between the lock's validity and its expiry.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,29 +43,55 @@ struct Held {
     _turn: OwnedMutexGuard<()>,
 }
 
+/// The deadline of a caller that waits for a lock.
+struct Wait {
+    patience: Duration,
+    end: Instant,
+    /// The version of the lock when the deadline was set.
+    seen: Option<u64>,
+}
+
+impl Wait {
+    /// Sets a new deadline, unless the lock still has the same holder.
+    fn renew(&mut self, path: &str, version: Option<u64>) -> Result<(), String> {
+        if version.is_some() && version == self.seen {
+            return Err(format!(
+                "its cluster lock /etc/pve/{path} has been held for {} s; retry. The lock of a failed node expires after 120 s",
+                self.patience.as_secs()
+            ));
+        }
+        (self.end, self.seen) = (Instant::now() + self.patience, version);
+        Ok(())
+    }
+}
+
+fn unavailable(error: StoreError) -> String {
+    format!("cannot take its cluster lock: {}", error.message())
+}
+
 impl StorageLocks {
     pub(super) fn new(store: ConfigStore) -> Arc<Self> {
         Arc::new(Self { store, turns: Mutex::default() })
     }
 
-    async fn wait_for(&self, storage: &str) -> Result<Held, String> {
-        let (path, end) = (format!("{DIRECTORY}/storage-{storage}"), Instant::now() + WAIT_MAX);
-        let busy = || {
-            format!(
-                "its cluster lock /etc/pve/{path} has been held for {} s; retry. The lock of a failed node expires after 120 s",
-                WAIT_MAX.as_secs()
-            )
-        };
+    /// Fails once the lock has had one holder for `patience`. A long queue that advances is no failure.
+    async fn wait_for(&self, storage: &str, patience: Duration) -> Result<Held, String> {
+        let path = format!("{DIRECTORY}/storage-{storage}");
         let queue = {
             let mut turns = self.turns.lock();
             turns.entry(storage.to_owned()).or_default().clone()
         };
-        let turn = timeout_at(end, queue.lock_owned()).await.map_err(|_| busy())?;
-        while Instant::now() < end {
-            let taken = self.try_take(&path).await;
-            let taken =
-                taken.map_err(|error| format!("cannot take its cluster lock: {}", error.message()))?;
-            if let Some(version) = taken {
+        let mut wait = Wait { patience, end: Instant::now() + patience, seen: self.version(&path).await? };
+        // One future keeps the caller's place in the queue.
+        let mut queued = pin!(queue.lock_owned());
+        let turn = loop {
+            match timeout_at(wait.end, &mut queued).await {
+                Ok(turn) => break turn,
+                Err(_) => wait.renew(&path, self.version(&path).await?)?,
+            }
+        };
+        loop {
+            if let Some(version) = self.try_take(&path).await.map_err(unavailable)? {
                 return Ok(Held {
                     store: self.store.clone(),
                     runtime: Handle::current(),
@@ -74,9 +100,17 @@ impl StorageLocks {
                     _turn: turn,
                 });
             }
+            if Instant::now() >= wait.end {
+                wait.renew(&path, self.version(&path).await?)?;
+            }
             sleep(RETRY_INTERVAL).await;
         }
-        Err(busy())
+    }
+
+    /// The version of a lock in this node's replica, which differs for each holder; `None` if it is free.
+    async fn version(&self, path: &str) -> Result<Option<u64>, String> {
+        let locks = self.store.list(DIRECTORY).await.map_err(unavailable)?;
+        Ok(locks.iter().find(|entry| entry.path == path).map(|entry| entry.version))
     }
 
     /// The version of the lock; `None` if another node holds it.
@@ -107,7 +141,7 @@ impl StorageLocks {
 
 impl ClusterLock for StorageLocks {
     fn acquire(&self, storage: &str) -> Result<Box<dyn Send>, Error> {
-        match Handle::current().block_on(self.wait_for(storage)) {
+        match Handle::current().block_on(self.wait_for(storage, WAIT_MAX)) {
             Ok(held) => Ok(Box::new(held)),
             Err(reason) => Err(Error::Unusable { storage: storage.to_owned(), reason }),
         }
@@ -124,7 +158,10 @@ impl Drop for Held {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::{
+        sync::atomic::{AtomicBool, Ordering},
+        time::Duration,
+    };
 
     use futures_util::future::join_all;
     use quorate_storage::ClusterLock as _;
@@ -159,5 +196,23 @@ mod tests {
         let lock = nodes[0].1.locks.clone();
         let error = blocking(move || lock.acquire("san").map(drop)).await.unwrap_err().to_string();
         assert!(error.contains("'san'") && error.contains("cannot take its cluster lock"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_queue_that_advances_outlasts_the_deadline_and_one_that_is_stuck_does_not() {
+        let configd = FakeStore::default();
+        let (_root, storages) = storages("hp1", &configd);
+        let (locks, patience) = (&storages.locks, Duration::from_secs(2));
+        let holders = (0..25).map(|_| async move {
+            let held = locks.wait_for("san", patience).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            blocking(move || drop(held)).await;
+        });
+        join_all(holders).await;
+
+        let held = locks.wait_for("san", patience).await.unwrap();
+        let error = locks.wait_for("san", Duration::from_millis(50)).await.map(drop).unwrap_err();
+        blocking(move || drop(held)).await;
+        assert!(error.contains("has been held"), "{error}");
     }
 }
