@@ -35,7 +35,7 @@ pub(crate) fn is_advice(warning: &str) -> bool {
 }
 
 /// The VMIDs whose next guest would inherit an exclusion from backups or another guest's archives, each with a warning.
-/// The archives with the VMID of a `new` guest are marked, so that it does not prune them.
+/// For a `new` guest, only the archives with its VMID count, and they are marked so that it does not prune them.
 async fn inheritances(guests: &Guests, new: Option<Vmid>) -> BTreeSet<(u32, String)> {
     // A failure of the config store also fails the creation, which reports it.
     let jobs =
@@ -55,8 +55,10 @@ async fn inheritances(guests: &Guests, new: Option<Vmid>) -> BTreeSet<(u32, Stri
             let examine = move || {
                 let mut names = Vec::new();
                 for name in archives::names(&directory)? {
-                    let is_marked =
-                        Some(name.vmid) == new && retention::mark_inherited(&directory, name).is_ok();
+                    if new.is_some_and(|new| new != name.vmid) {
+                        continue;
+                    }
+                    let is_marked = new.is_some() && retention::mark_inherited(&directory, name).is_ok();
                     names.push((name.vmid.get(), is_marked));
                 }
                 Ok::<_, Error>(names)

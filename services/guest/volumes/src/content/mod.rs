@@ -86,7 +86,7 @@ impl Contents {
         let is_wanted = |kind: &str| allowed.contains(&kind) && (only.is_empty() || only == kind);
         let mut found = Vec::new();
         if VOLUME_TYPES.into_iter().any(is_wanted) {
-            let containers = self.container_vmids().await?;
+            let containers = self.container_vmids(vmid).await?;
             found.extend(
                 self.volumes
                     .volumes(name, vmid)
@@ -98,9 +98,9 @@ impl Contents {
         let kinds: Vec<FileType> = FileType::ALL.into_iter().filter(|kind| is_wanted(kind.name())).collect();
         for kind in kinds {
             let (directory, name) = (storage.directory()?.to_owned(), name.to_owned());
-            found.extend(
-                storage.call(move |_| content::list(&directory, &name, kind)).await?.into_iter().map(of_file),
-            );
+            let is_selected = move |id: &FileId| vmid.is_none() || guest_of(id) == vmid;
+            let files = storage.call(move |_| content::list(&directory, &name, kind, is_selected)).await?;
+            found.extend(files.into_iter().map(of_file));
         }
         found.retain(|one| {
             (only.is_empty() || only == one.content) && vmid.is_none_or(|vmid| vmid.get() == one.vmid)
@@ -120,13 +120,18 @@ impl Contents {
         }
         let volume: VolumeId = volume_id.parse()?;
         let described = self.volumes.volume(&volume).await?;
-        Ok(of_volume(described, &self.container_vmids().await?))
+        Ok(of_volume(described, &self.container_vmids(volume.owner()).await?))
     }
 
-    async fn container_vmids(&self) -> Result<BTreeSet<u32>, Error> {
-        let guests = self.node.placements().await?.into_iter();
-        let containers =
-            guests.filter(|(_, placement)| GuestKind::of_index(&placement.kind) == GuestKind::Container);
+    /// The containers among all guests, or among `only`.
+    async fn container_vmids(&self, only: Option<Vmid>) -> Result<BTreeSet<u32>, Error> {
+        let guests = match only {
+            Some(vmid) => Vec::from_iter(self.node.placement(vmid).await?.map(|placement| (vmid, placement))),
+            None => self.node.placements().await?,
+        };
+        let containers = guests
+            .into_iter()
+            .filter(|(_, placement)| GuestKind::of_index(&placement.kind) == GuestKind::Container);
         Ok(containers.map(|(vmid, _)| vmid.get()).collect())
     }
 }
@@ -155,15 +160,19 @@ fn of_volume(volume: Volume, containers: &BTreeSet<u32>) -> Content {
     }
 }
 
+/// The VMID in the name of a backup.
+fn guest_of(id: &FileId) -> Option<Vmid> {
+    id.name().parse::<Name>().ok().filter(|_| id.kind() == FileType::Backup).map(|archive| archive.vmid)
+}
+
 fn of_file(file: FileInfo) -> Content {
-    let archive = file.id.name().parse::<Name>().ok().filter(|_| file.id.kind() == FileType::Backup);
     Content {
         volume_id: file.id.to_string(),
         content: file.id.kind().name().to_owned(),
         format: file.id.format().to_owned(),
         size_bytes: file.bytes,
         allocated_bytes: file.allocated_bytes,
-        vmid: archive.map_or(0, |archive| archive.vmid.get()),
+        vmid: guest_of(&file.id).map_or(0, Vmid::get),
         path: file.path.display().to_string(),
         modified: Some(prost_types::Timestamp { seconds: file.modified, nanos: 0 }),
         notes: file.notes,

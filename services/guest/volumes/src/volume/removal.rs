@@ -10,6 +10,7 @@ use std::{
     slice,
 };
 
+use futures_util::{FutureExt as _, future::try_join_all};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{
@@ -21,7 +22,10 @@ use quorate_formats::{
 use quorate_storage::Location;
 use quorate_types::{GuestKind, Vmid};
 
-use crate::{Error, Held, Place, Volumes, is_shared};
+use crate::{Error, Held, Place, Volumes, is_shared, node::Placement};
+
+/// The configurations that are requested from configd at once.
+const READS_MAX: usize = 16;
 
 /// A guest whose configuration needs a volume.
 #[derive(Debug, Clone)]
@@ -256,21 +260,37 @@ impl Volumes {
             host_paths: Vec::new(),
             is_strict: false,
         };
-        for (vmid, listed) in self.node.placements().await? {
-            let mut placement = Some(listed).filter(|listed| !only_local || listed.node == self.node.name);
-            while let Some(here) = placement {
-                let path = here.config_path(vmid);
-                if let Some(file) = self.node.store.get(&path).await? {
-                    for reference in references::in_file(&file.content) {
-                        users.add(vmid, here.node == self.node.name, &reference);
-                    }
-                    break;
+        let mut guests = self.node.placements().await?;
+        guests.retain(|(_, placement)| !only_local || placement.node == self.node.name);
+        for batch in guests.chunks(READS_MAX) {
+            let mut reads = Vec::new();
+            for (vmid, placement) in batch {
+                reads.push(self.references_of(*vmid, placement.clone()).boxed());
+            }
+            for (vmid, is_on_this_node, found) in try_join_all(reads).await?.into_iter().flatten() {
+                for reference in &found {
+                    users.add(vmid, is_on_this_node, reference);
                 }
-                // It has migrated or was destroyed since the list was made.
-                placement = self.node.placement(vmid).await?.filter(|now| *now != here);
             }
         }
         Ok(users)
+    }
+
+    /// A listed guest's VMID, whether it is on this node, and its references; `None` if it no longer exists.
+    async fn references_of(
+        &self,
+        vmid: Vmid,
+        listed: Placement,
+    ) -> Result<Option<(Vmid, bool, Vec<Reference>)>, Error> {
+        let mut placement = Some(listed);
+        while let Some(here) = placement {
+            if let Some(file) = self.node.store.get(&here.config_path(vmid)).await? {
+                return Ok(Some((vmid, here.node == self.node.name, references::in_file(&file.content))));
+            }
+            // It has migrated or was destroyed since the list was made.
+            placement = self.node.placement(vmid).await?.filter(|now| *now != here);
+        }
+        Ok(None)
     }
 
     /// Like [`Self::volume_users`], and adds the guests that reach one of these volumes through a link, another mount or a former name.

@@ -52,11 +52,16 @@ pub fn path(storage: &Path, id: &FileId) -> PathBuf {
     storage.join(id.kind().directory()).join(id.name())
 }
 
-/// The files of one type on the storage of this name, sorted by name.
+/// The wanted files of one type on the storage of this name, sorted by name. The others are not examined.
 ///
 /// # Errors
 /// [`Error::File`] if their directory exists but cannot be read.
-pub fn list(storage: &Path, name: &str, kind: FileType) -> Result<Vec<FileInfo>, Error> {
+pub fn list(
+    storage: &Path,
+    name: &str,
+    kind: FileType,
+    is_wanted: impl Fn(&FileId) -> bool,
+) -> Result<Vec<FileInfo>, Error> {
     let directory = storage.join(kind.directory());
     let entries = match fs::read_dir(&directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -65,7 +70,9 @@ pub fn list(storage: &Path, name: &str, kind: FileType) -> Result<Vec<FileInfo>,
     let mut files = Vec::new();
     for entry in entries {
         let file_name = entry.map_err(Error::file(&directory))?.file_name();
-        let Some(id) = file_name.to_str().and_then(|file| FileId::of_file(name, kind, file)) else {
+        let Some(id) =
+            file_name.to_str().and_then(|file| FileId::of_file(name, kind, file)).filter(&is_wanted)
+        else {
             continue;
         };
         match describe(storage, &id) {
@@ -169,7 +176,7 @@ mod tests {
     #[test]
     fn a_listing_has_the_files_of_its_type_and_does_not_look_outside_the_storage() {
         let (storage, outside) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
-        assert_eq!(list(storage.path(), "local", FileType::Iso).unwrap(), []);
+        assert_eq!(list(storage.path(), "local", FileType::Iso, |_| true).unwrap(), []);
         let directory = storage.path().join("template/iso");
         fs::create_dir_all(directory.join("folder.iso")).unwrap();
         for name in ["b.iso", "readme.txt", ".upload-1-c.iso"] {
@@ -179,7 +186,8 @@ mod tests {
         symlink("b.iso", directory.join("a.iso")).unwrap();
         symlink(outside.path(), directory.join("out.iso")).unwrap();
 
-        let files = list(storage.path(), "local", FileType::Iso).unwrap();
+        assert_eq!(list(storage.path(), "local", FileType::Iso, |id| id.name() == "b.iso").unwrap().len(), 1);
+        let files = list(storage.path(), "local", FileType::Iso, |_| true).unwrap();
         let found: Vec<(&str, bool)> =
             files.iter().map(|file| (file.id.name(), file.bytes >= 1000)).collect();
         assert_eq!(found, [("a.iso", true), ("b.iso", true), ("out.iso", false)]);
