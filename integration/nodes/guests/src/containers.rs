@@ -125,6 +125,18 @@ pub async fn create(node: &Node, vmid: &str, more: &[&str]) {
     pct(node, &arguments).await;
 }
 
+/// Copies an unused image as a power loss leaves it: marked as mounted, with the file `/last` only in its journal.
+#[must_use]
+pub fn crashed_copy(image: &Path) -> PathBuf {
+    let script =
+        r#"mount -o loop "$0" "$1"; echo written >"$1/last"; sync "$1/last" "$1"; cp "$0" "$2"; umount "$1""#;
+    let (copy, point) = (image.with_extension("crashed"), tempfile::tempdir().expect("a directory"));
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-ec", script]).arg(image).arg(point.path()).arg(&copy);
+    assert!(command.status().expect("unshare runs").success());
+    copy
+}
+
 /// Runs `pct`, which must succeed; gives its standard output.
 pub async fn pct(node: &Node, arguments: &[&str]) -> String {
     run_ok(node, "pct", arguments).await

@@ -8,14 +8,16 @@ use std::{
     io::Write as _,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
-    time::Instant,
+    process::{Child, Command, Stdio},
+    time::{Duration, Instant},
 };
 
 use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{
     cluster_with_shared_storage,
-    containers::{counted, create, file, first_process, has_lxc, image, lives, pct, refused, status_is},
+    containers::{
+        counted, crashed_copy, create, file, first_process, has_lxc, image, lives, pct, refused, status_is,
+    },
     ha, run, run_ok, run_refused,
 };
 use nix::{
@@ -24,6 +26,7 @@ use nix::{
 };
 use playground::Node;
 use quorate_formats::ha::LocalLease;
+use tempfile::TempDir;
 
 use crate::fuse_view::FuseView;
 
@@ -348,6 +351,91 @@ async fn long_a_node_that_rejoins_before_the_takeover_is_awaited_too() {
     lose_node_before_its_writes(FuseView::mount, true, "exempt", UNSEEN_LOCK).await;
 }
 
+/// The number of a fenced node's mount marks that a node has removed.
+fn removed_marks(node: &Node) -> usize {
+    let log = fs::read_to_string(node.log("guestd")).unwrap_or_default();
+    log.matches("removed a fenced node's mount mark").count()
+}
+
+/// Mounts an image without its lock, until the input of the returned process is closed.
+async fn mount_by_hand(image: &Path) -> (Child, TempDir) {
+    let (mounted, point) = (image.with_extension("mounted"), tempfile::tempdir().expect("a directory"));
+    let mut holder = Command::new("unshare");
+    holder.args(["--mount", "sh", "-ec", r#"mount -o loop "$0" "$1"; : >"$2"; read line"#]);
+    holder.arg(image).arg(point.path()).arg(&mounted).stdin(Stdio::piped());
+    let started = (holder.spawn().expect("unshare runs"), point);
+    wait::until("it is mounted", async || mounted.exists().then_some(()).ok_or("not yet")).await;
+    started
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_power_cut_a_container_with_two_volumes_fails_over_without_the_kernels_wait() {
+    if !has_lxc() {
+        return;
+    }
+    let lab = cluster().await;
+    let first = lab.node(3);
+    pct(first, &["set", ID, "--mp0", "local:0.016,mp=/data"]).await;
+    let images = [image(first, ID), image(first, ID).with_file_name("vm-131-disk-1.raw")];
+    let copies = images.each_ref().map(|image| crashed_copy(image));
+    ha(first, &["add", ID]).await;
+    let init = protected(first, 0).await;
+
+    // This kernel outlives the node and unmounts its volumes, so the copies replace them while the lease lasts.
+    first.kill(None).await.expect("the node runs");
+    let cut = Instant::now();
+    for (copy, image) in copies.iter().zip(&images) {
+        fs::rename(copy, image).unwrap();
+    }
+    let node = recovered(&lab, first, init, "guarded").await;
+    // The lease and the kernel's wait for both volumes would take 97 s.
+    assert!(cut.elapsed() < Duration::from_secs(75), "{:?}", cut.elapsed());
+    assert_eq!(removed_marks(node), 2);
+    let root = format!("/proc/{}/root", first_process(node, ID).await);
+    for path in ["last", "data/last"] {
+        assert_eq!(fs::read_to_string(format!("{root}/{path}")).unwrap(), "written\n", "{path}");
+    }
+    shut_down(node).await;
+    for image in &images {
+        let checked = Command::new("e2fsck").arg("-fn").arg(image).output().unwrap();
+        assert!(checked.status.success(), "{checked:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "repeats a failover, and waits for multiple mount protection"]
+async fn long_a_takeover_respects_the_mount_mark_of_a_live_mount_without_a_lock() {
+    if !has_lxc() {
+        return;
+    }
+    let lab = cluster().await;
+    let first = lab.node(3);
+    let (path, alias) = (image(first, ID), image(first, ID).with_extension("alias"));
+    fs::copy(&path, &alias).unwrap();
+    let (mut holder, point) = mount_by_hand(&alias).await;
+    ha(first, &["add", ID, "--max_restart", "0", "--max_relocate", "0"]).await;
+    let init = protected(first, 0).await;
+
+    // The image becomes one that is mounted where only its mark shows that.
+    first.kill(None).await.expect("the node runs");
+    fs::remove_file(&path).unwrap();
+    fs::hard_link(&alias, &path).unwrap();
+    let others = [lab.node(1), lab.node(2)];
+    wait::until("the takeover has seen the mark change", async || {
+        let logs = others.map(|node| fs::read_to_string(node.log("guestd")).unwrap_or_default()).concat();
+        logs.contains("a host still has one of the volumes mounted").then_some(()).ok_or("not yet")
+    })
+    .await;
+    status_contains(lab.node(1), "another node has rootfs mounted").await;
+    assert_eq!(others.map(removed_marks), [0, 0]);
+    fs::write(format!("/proc/{}/root{}/late", holder.id(), point.path().display()), "kept").unwrap();
+    holder.wait().unwrap();
+
+    let node = recovered(&lab, first, init, "guarded").await;
+    shut_down(node).await;
+    assert_eq!(file(node, ID, "/late"), "kept");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_container_is_exempt_while_it_has_storage_that_its_volumes_do_not_show() {
     if !has_lxc() {
@@ -537,16 +625,9 @@ async fn long_guestd_fences_without_a_guard_and_a_mounted_volume_is_waited_for()
     assert_eq!(shut_down(first).await, 4);
 
     // Under another name, the image is mounted where only its multiple mount protection shows it.
-    let (alias, point) = (image(first, ID).with_extension("alias"), tempfile::tempdir().unwrap());
+    let alias = image(first, ID).with_extension("alias");
     fs::hard_link(image(first, ID), &alias).unwrap();
-    let mut holder = Command::new("unshare");
-    holder
-        .args(["--mount", "sh", "-ec", r#"mount -o loop "$0" "$1"; : >"$0.mounted"; read line"#])
-        .arg(&alias)
-        .arg(point.path());
-    let mut holder = holder.stdin(Stdio::piped()).spawn().unwrap();
-    let mounted = alias.with_extension("alias.mounted");
-    wait::until("it is mounted", async || mounted.exists().then_some(()).ok_or("not yet")).await;
+    let (mut holder, _point) = mount_by_hand(&alias).await;
     pct(first, &["start", ID]).await;
     status_contains(first, "another node has rootfs mounted").await;
     holder.wait().unwrap();

@@ -185,7 +185,10 @@ pub async fn launch<F: Future<Output = Result<(), Error>>>(
             boot(stage, &config, &defaults, host, &lxc_path, guard_epoch.is_some())
         };
         // This task keeps it until the container has its guard.
-        let new_guard = |epoch| MountGuard::new(&node.root, (vmid, &directory), epoch, shared, is_at_risk);
+        let new_guard = |epoch| {
+            MountGuard::new(&node.root, (vmid, &directory), epoch, shared, is_at_risk)
+                .following_fence(late_writer.is_some())
+        };
         let mount_guard = guard_epoch.map(new_guard).map(Arc::new);
         let entered = stage::enter(storages, vmid, &located, lockings, ids, mount_guard.clone(), work);
         match guard_epoch {

@@ -30,6 +30,7 @@ mod container;
 mod containers;
 mod devices;
 mod error;
+mod fenced_mark;
 pub mod file_systems;
 mod guard;
 pub mod host_mount;

@@ -51,7 +51,7 @@ pub(crate) fn open_image(image: &Path, read_only: bool) -> Result<OpenImage, Str
 /// A loop device that the kernel detaches once this is dropped and nothing has it mounted.
 pub(crate) struct LoopDevice {
     path: PathBuf,
-    _open: fs::File,
+    open: fs::File,
 }
 
 impl LoopDevice {
@@ -64,7 +64,7 @@ impl LoopDevice {
         for _ in 0..ATTACH_ATTEMPTS {
             let path = PathBuf::from(Program::new("losetup", "mount").arg("--find").run_blocking()?.trim());
             match configure(&path, &file, flags) {
-                Ok(open) => return Ok(Self { path, _open: open }),
+                Ok(open) => return Ok(Self { path, open }),
                 // The device is taken, or is being detached.
                 Err(error)
                     if matches!(
@@ -75,6 +75,11 @@ impl LoopDevice {
             }
         }
         Err("cannot attach its image: other processes take every free loop device; retry".to_owned())
+    }
+
+    /// Another handle that keeps the device attached.
+    pub(crate) fn try_clone(&self) -> io::Result<Self> {
+        Ok(Self { path: self.path.clone(), open: self.open.try_clone()? })
     }
 
     /// The device node.

@@ -36,6 +36,8 @@ pub(crate) struct MountGuard {
     shared: Vec<String>,
     /// The start relies on the watchdog, or on an exemption that had may replace by the watchdog at any time.
     is_at_risk: bool,
+    /// The container's previous node is fenced, and has relied on its image locks or on a blocklist.
+    follows_fence: bool,
     /// It is made only before the first mount, so that an image that hangs while it is opened does not reset the host.
     announcement: OnceLock<File>,
 }
@@ -50,7 +52,27 @@ impl MountGuard {
         is_at_risk: bool,
     ) -> Self {
         let (root, directory) = (root.clone(), directory.to_owned());
-        Self { root, vmid, epoch, directory, shared, is_at_risk, announcement: OnceLock::new() }
+        Self {
+            root,
+            vmid,
+            epoch,
+            directory,
+            shared,
+            is_at_risk,
+            follows_fence: false,
+            announcement: OnceLock::new(),
+        }
+    }
+
+    /// States whether the start takes the container over from a fenced node that relies on its image locks or on a blocklist.
+    pub(crate) fn following_fence(self, follows_fence: bool) -> Self {
+        Self { follows_fence, ..self }
+    }
+
+    /// The volumes from which this start's locks or its blocklist are proven to keep the previous node.
+    pub(crate) fn fenced_volumes<'a>(&self, located: &'a [Located]) -> Vec<&'a Located> {
+        let is_proven = self.follows_fence && !self.is_at_risk;
+        located.iter().filter(|one| is_proven && self.shared.contains(&one.mount.key)).collect()
     }
 
     fn announce(&self) -> Result<(), Error> {
@@ -150,6 +172,15 @@ mod tests {
         let directory = root.run_dir().join("guests/100");
         fs::create_dir_all(&directory).unwrap();
         MountGuard::new(&root, (vmid(), &directory), 1, vec!["rootfs".to_owned()], is_at_risk)
+    }
+
+    #[test]
+    fn only_a_takeover_with_a_lock_on_both_nodes_may_remove_a_mount_mark() {
+        let (directory, located) = (tempfile::tempdir().unwrap(), [rootfs()]);
+        for (follows_fence, is_at_risk, count) in [(true, false, 1), (true, true, 0), (false, false, 0)] {
+            let guard = guard_in(directory.path(), is_at_risk).following_fence(follows_fence);
+            assert_eq!(guard.fenced_volumes(&located).len(), count, "{follows_fence}, {is_at_risk}");
+        }
     }
 
     #[test]

@@ -38,6 +38,7 @@ use quorate_types::Vmid;
 
 use crate::{
     error::Error,
+    fenced_mark,
     image_lock::{self, Lockings},
     loop_device::{self, LoopDevice},
     mount_guard::MountGuard,
@@ -281,6 +282,9 @@ impl Stage {
             } else if is_local {
                 stale_mark::remove(&one.path);
             }
+        }
+        if let Some(guard) = guard {
+            fenced_mark::remove(&guard.fenced_volumes(located), staging);
         }
         let namespace = self.create_namespace().map_err(Error::file(&self.directory))?;
         staging.update(|held| held.namespace = Some(namespace))?;

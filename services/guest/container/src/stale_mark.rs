@@ -32,10 +32,13 @@ use crate::{
 
 /// The highest sequence number of a mount. The tools of e2fsprogs use the next one.
 const SEQUENCE_MAX: u32 = 0xe24d_4d4f;
-/// The offsets of `mmp_seq`, `mmp_nodename` and `mmp_checksum` in the block of the mark.
+/// The offsets of `mmp_seq`, `mmp_nodename`, `mmp_check_interval` and `mmp_checksum` in the block of the mark.
 const SEQUENCE: usize = 4;
 const HOST_NAME: std::ops::Range<usize> = 16..80;
+const CHECK_INTERVAL: usize = 112;
 const CHECKSUM: usize = 1020;
+/// The check interval of a mount with the default settings. A mark that states a shorter one is not trusted.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// The polynomial of CRC-32C, in reversed bit order.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// `losetup` examines every loop device, and the image of another one may be on a share that hangs.
@@ -83,23 +86,51 @@ fn is_attached(image: &Path) -> io::Result<bool> {
     Ok(!list.run_blocking().map_err(|error| io::Error::other(error.to_string()))?.trim().is_empty())
 }
 
-/// Clears the mark at `offset` if a mount on `host` has written it. `tune2fs` would also replay the journal, which is left to
-/// the kernel.
+/// Clears the mark at `offset` if a mount on `host` has written it.
 fn clear_own(file: &File, offset: u64, host: &[u8]) -> io::Result<bool> {
-    let mut block = [0; CHECKSUM + 4];
-    file.read_exact_at(&mut block, offset)?;
-    let word = |at: usize| u32::from_le_bytes([block[at], block[at + 1], block[at + 2], block[at + 3]]);
-    let (sequence, checksum) = (word(SEQUENCE), word(CHECKSUM));
-    if sequence > SEQUENCE_MAX || block[HOST_NAME].split(|byte| *byte == 0).next() != Some(host) {
-        return Ok(false);
+    let own = Mark::read(file, offset)?.filter(|mark| mark.host() == host);
+    own.map_or(Ok(false), |mark| mark.clear(file).map(|()| true))
+}
+
+/// The block by which a mount marks its volume as in use.
+#[derive(PartialEq, Eq)]
+pub(crate) struct Mark {
+    offset: u64,
+    block: [u8; CHECKSUM + 4],
+}
+
+impl Mark {
+    /// The mark at `offset`; `None` if it is that of `e2fsck`, or the volume is not in use.
+    pub(crate) fn read(file: &File, offset: u64) -> io::Result<Option<Self>> {
+        let mut mark = Self { offset, block: [0; CHECKSUM + 4] };
+        file.read_exact_at(&mut mark.block, offset)?;
+        Ok((mark.word(SEQUENCE) <= SEQUENCE_MAX).then_some(mark))
     }
-    // A CRC is linear, so it changes by the CRC of the difference, whatever its seed is. A wrong checksum stays wrong.
-    let bits = SEQUENCE * 8..CHECKSUM * 8;
-    let change = bits.fold(sequence ^ MMP_CLEAN, |crc, _| (crc >> 1) ^ ((crc & 1) * POLYNOMIAL));
-    block[SEQUENCE..SEQUENCE + 4].copy_from_slice(&MMP_CLEAN.to_le_bytes());
-    block[CHECKSUM..].copy_from_slice(&(checksum ^ change).to_le_bytes());
-    file.write_all_at(&block, offset)?;
-    file.sync_data().map(|()| true)
+
+    /// A mount rewrites its mark within this time, or else checks that no other host has replaced it.
+    pub(crate) fn check_interval(&self) -> Duration {
+        Duration::from_secs(u64::from(self.word(CHECK_INTERVAL) & 0xffff)).max(CHECK_INTERVAL_MIN)
+    }
+
+    /// Marks the volume as not in use. `tune2fs` would also replay the journal, which is left to the kernel.
+    pub(crate) fn clear(mut self, file: &File) -> io::Result<()> {
+        // A CRC is linear, so it changes by the CRC of the difference, whatever its seed is. A wrong checksum stays wrong.
+        let (bits, difference) = (SEQUENCE * 8..CHECKSUM * 8, self.word(SEQUENCE) ^ MMP_CLEAN);
+        let change = bits.fold(difference, |crc, _| (crc >> 1) ^ ((crc & 1) * POLYNOMIAL));
+        let checksum = self.word(CHECKSUM) ^ change;
+        self.block[SEQUENCE..SEQUENCE + 4].copy_from_slice(&MMP_CLEAN.to_le_bytes());
+        self.block[CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
+        file.write_all_at(&self.block, self.offset)?;
+        file.sync_data()
+    }
+
+    fn host(&self) -> &[u8] {
+        self.block[HOST_NAME].split(|byte| *byte == 0).next().unwrap_or_default()
+    }
+
+    fn word(&self, at: usize) -> u32 {
+        u32::from_le_bytes([self.block[at], self.block[at + 1], self.block[at + 2], self.block[at + 3]])
+    }
 }
 
 #[cfg(test)]

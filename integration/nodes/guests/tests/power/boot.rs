@@ -138,14 +138,10 @@ async fn guests_of_one_order_start_together_up_to_max_workers() {
     assert_eq!(most_concurrent_starts(node).await, 2);
 }
 
-/// Leaves the image of a stopped container as a power loss does: marked as mounted, with the file `/last` only in its journal.
+/// Leaves the image of a stopped container as a power loss does.
 fn crash_image(node: &Node, vmid: &str) {
-    let script = r#"mount -o loop "$0" "$1"; echo written >"$1/last"; sync "$1/last" "$1"; cp "$0" "$0.crashed"
-        umount "$1"; mv "$0.crashed" "$0""#;
-    let (image, point) = (containers::image(node, vmid), tempfile::tempdir().expect("a directory"));
-    let crashed =
-        Command::new("unshare").args(["--mount", "sh", "-ec", script]).arg(image).arg(point.path()).status();
-    assert!(crashed.expect("unshare runs").success());
+    let image = containers::image(node, vmid);
+    fs::rename(containers::crashed_copy(&image), image).expect("the copy exists");
 }
 
 fn removed_marks(node: &Node) -> usize {
