@@ -16,7 +16,7 @@ pub const DATA_SNIPPETS: &str = "*.yaml, *.yml or *.ign";
 pub enum FileType {
     /// Backup archives.
     Backup,
-    /// Disk images for `import-from`.
+    /// Disk images for `import-from`, OVAs and OVF descriptors.
     Import,
     /// ISO images.
     Iso,
@@ -103,7 +103,7 @@ impl FileType {
     const fn extensions(self) -> (&'static str, &'static str) {
         match self {
             Self::Backup => ("vma vma.gz vma.lzo vma.zst tar tar.gz tar.lzo tar.zst", "vma.bz2 tar.bz2 tgz"),
-            Self::Import => ("qcow2 raw vmdk vdi vhd vhdx img", "ova ovf"),
+            Self::Import => ("qcow2 raw vmdk vdi vhd vhdx img ova ovf", ""),
             Self::Iso => ("iso img", ""),
             Self::Snippet => ("", ""),
             Self::Template => ("tar tar.gz tar.xz tar.zst tar.bz2", ""),
@@ -280,7 +280,7 @@ mod tests {
             ("iso", "../a.iso", "letters, digits"),
             ("iso", "-o.iso", "not starting with"),
             ("iso", "a.zip", "extensions .iso, .img"),
-            ("import", "a.ova", "extensions .qcow2, .raw"),
+            ("import", "a.zip", "extensions .qcow2, .raw"),
             ("snippets", "", "letters, digits"),
         ] {
             let error = FileId::for_new_file("local", kind, name).unwrap_err().to_string();

@@ -53,6 +53,14 @@ pub enum Error {
         /// The cause.
         reason: String,
     },
+    /// An OVA or an OVF descriptor is invalid, damaged or unsupported.
+    #[error("cannot import '{package}': {reason}")]
+    Package {
+        /// Its file.
+        package: String,
+        /// The cause.
+        reason: String,
+    },
     /// I/O on a file failed.
     #[error("cannot access {}", path.display())]
     File {

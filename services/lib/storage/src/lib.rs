@@ -19,6 +19,7 @@
 //! | `restic.rs` | the plugin for restic repositories, which have no volumes |
 //! | `content/` | ISO images, templates, snippets and other files of a storage |
 //! | `source.rs` | the source of a copy, and the checks of an untrusted image |
+//! | `package.rs`, `window.rs` | an OVA or an OVF descriptor; a disk inside a larger file |
 //! | `write_cache.rs` | writing to NFS without making new processes wait for it |
 //! | `qcow2.rs` | the files that a qcow2 header refers to |
 //! | `qemu_img.rs` | running `qemu-img` |
@@ -34,6 +35,7 @@ mod error;
 mod host;
 mod lvm;
 mod names;
+mod package;
 mod plugin;
 mod qcow2;
 mod qemu_img;
@@ -44,6 +46,7 @@ mod source;
 pub mod sysfs;
 mod tool;
 pub mod tracking;
+mod window;
 pub mod write_cache;
 mod zfs;
 
@@ -55,6 +58,7 @@ pub use crate::{
     dir::{check_file, location::Location, memory as qcow2_memory, snapshots::snapshot_as_image},
     error::Error,
     host::{ClusterLock, Host, LOCK_VALIDITY},
+    package::Package,
     plugin::{Image, Name, Observer, Plugin, Revision, SnapshotAction, Space, Transfer, Usage},
     rbd::client::cache_small_writes,
     source::Source,

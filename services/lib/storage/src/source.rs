@@ -7,18 +7,19 @@
 use std::{
     ffi::OsString,
     fs::{self, File},
-    io::Read as _,
+    io::Read,
     os::unix::fs::FileTypeExt as _,
     path::{Path, PathBuf},
     process::Command,
 };
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     Error, Image, Observer,
     dir::confinement::{self, Fault},
     qcow2, qemu_img,
+    window::Window,
 };
 
 /// Bytes that detection needs. QEMU looks for a vmdk's parent in the 20 sectors after the first.
@@ -37,7 +38,7 @@ const PACKED: [(usize, &[u8], &str); 7] = [
 const CHECK_PASSED: [i32; 3] = [0, 3, 63];
 
 /// An image that `qemu-img` may read.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Source {
     /// Size of the disk in it: a multiple of 512.
     pub virtual_bytes: u64,
@@ -48,6 +49,8 @@ pub struct Source {
     /// An absolute path, or a `json:` specification.
     file: OsString,
     pub(crate) snapshot: Option<String>,
+    /// Keeps the descriptor open that `file` names.
+    _window: Option<Window>,
 }
 
 impl Source {
@@ -60,6 +63,7 @@ impl Source {
             path: image.path,
             driver: image.format.name(),
             snapshot: image.internal_snapshot,
+            _window: None,
         }
     }
 
@@ -68,18 +72,29 @@ impl Source {
     /// # Errors
     /// [`Error::Unsafe`] if it refers to another file; [`Error::Failed`] if it is damaged or no disk image.
     pub fn inspect(path: &Path, observe: Observer<'_>) -> Result<Self, Error> {
-        let name = path.display();
-        let driver = detect_file(path).map_err(|fault| fault.about(&name))?;
-        // Without a backing file, whatever the header says by the time that QEMU reads it.
+        let driver = detect_file(path).map_err(|fault| fault.about(path.display()))?;
         let file = match driver {
             "raw" => path.into(),
-            _ => {
-                let file = json!({ "driver": "file", "filename": path.to_string_lossy() });
-                format!("json:{}", json!({ "backing": null, "file": file })).into()
-            }
+            _ => specification(driver, &json!({ "driver": "file", "filename": path.to_string_lossy() })),
         };
-        let mut source = Self { virtual_bytes: 0, path: path.to_owned(), driver, file, snapshot: None };
-        if driver != "raw" {
+        let source =
+            Self { virtual_bytes: 0, path: path.to_owned(), driver, file, snapshot: None, _window: None };
+        Self::check(source, observe)
+    }
+
+    /// Like [`Self::inspect`], for an image in an open file. `path` is only its name.
+    pub(crate) fn inspect_window(path: &Path, window: Window, observe: Observer<'_>) -> Result<Self, Error> {
+        let driver = detect_content(path, window.clone(), window.bytes)
+            .map_err(|fault| fault.about(path.display()))?;
+        let file = specification(driver, &window.block_node());
+        let (path, window) = (path.to_owned(), Some(window));
+        Self::check(Self { virtual_bytes: 0, path, driver, file, snapshot: None, _window: window }, observe)
+    }
+
+    /// Has QEMU check an image whose format is known, and sets its size.
+    fn check(mut source: Self, observe: Observer<'_>) -> Result<Self, Error> {
+        let name = source.path.display().to_string();
+        if source.driver != "raw" {
             // A conversion would read zeroes in place of what a truncated image lacks.
             let mut check = qemu_img::limited_command(&["check", "-q"]);
             let checked = qemu_img::watch(&name, source.add_to(&mut check), observe)?;
@@ -111,31 +126,43 @@ impl Source {
     }
 }
 
+/// The name under which QEMU opens the image in a block node: without a backing file, whatever the header says by then.
+fn specification(driver: &str, file: &Value) -> OsString {
+    let image =
+        if driver == "raw" { json!({ "file": file }) } else { json!({ "backing": null, "file": file }) };
+    format!("json:{image}").into()
+}
+
 /// QEMU's driver for a file.
 fn detect_file(path: &Path) -> Result<&'static str, Fault> {
     if !path.is_absolute() {
         return Err(Fault::Broken("expected an absolute path".to_owned()));
     }
     let metadata = fs::metadata(path)?;
-    let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
-    // A guest can write any header into its raw disk.
-    if metadata.file_type().is_block_device() || metadata.is_file() && extension == "raw" {
+    if metadata.file_type().is_block_device() {
         return Ok("raw");
     }
     if !metadata.is_file() {
         return Err(Fault::Broken("it is neither a regular file nor a block device".to_owned()));
     }
-    if path.to_string_lossy().ends_with("-flat.vmdk") {
+    detect_content(path, File::open(path)?, metadata.len())
+}
+
+/// QEMU's driver for the image with this name, content and length.
+fn detect_content(path: &Path, mut content: impl Read, bytes: u64) -> Result<&'static str, Fault> {
+    let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
+    // A guest can write any header into its raw disk.
+    if extension == "raw" || path.to_string_lossy().ends_with("-flat.vmdk") {
         return Ok("raw");
     }
     let mut head = Vec::new();
-    File::open(path)?.take(HEAD_BYTES).read_to_end(&mut head)?;
-    let driver = detect(&head, metadata.len())?;
+    content.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+    let driver = detect(&head, bytes)?;
     match (driver, extension) {
         ("raw", "qcow2" | "vmdk" | "vdi" | "vhdx") => {
             Err(Fault::Broken(format!("it has no {extension} header; if it is a raw image, name it .raw")))
         }
-        ("qcow2", _) => match confinement::read_header(path)? {
+        ("qcow2", _) => match confinement::parse_header(head.as_slice().chain(content))? {
             qcow2::Header { has_data_file: true, .. } => Err(refers_to("an external data file")),
             qcow2::Header { backing_file: Some(_), .. } => Err(refers_to("a backing file")),
             _ => Ok(driver),

@@ -10,9 +10,11 @@
 //! | `scratch.rs` | temporary files |
 //! | `upload.rs`, `download.rs` | the two sources of a new file |
 //! | `query.rs` | the name and size of the file at a URL |
+//! | `appliance.rs` | the VM of an OVA or an OVF descriptor |
 //! | `catalog/` | the templates and cloud images that can be downloaded by name |
 //! | `servers.rs` | the proxy, the mirror and the trusted servers |
 
+pub mod appliance;
 pub mod catalog;
 mod delete;
 pub mod download;

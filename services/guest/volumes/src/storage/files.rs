@@ -1,6 +1,9 @@
-//! The files on a storage that go into guests: container templates and snippets.
+//! The files on a storage that go into guests: container templates, snippets and images for import.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use guest_core::container::Template;
 use quorate_daemon::telemetry::chain;
@@ -33,8 +36,13 @@ impl Storages {
 
     /// Path of a container template on this node.
     pub async fn template_path(&self, template: &Template) -> Result<PathBuf, Error> {
-        let storage = self.storage(&template.storage).await?;
-        let path = storage.directory()?.join(template.relative_path());
+        self.file_path(&template.storage, Path::new(&template.relative_path())).await
+    }
+
+    /// Path of a storage's file, which exists and is no symbolic link out of the storage.
+    pub async fn file_path(&self, storage: &str, relative: &Path) -> Result<PathBuf, Error> {
+        let storage = self.storage(storage).await?;
+        let path = storage.directory()?.join(relative);
         storage.check_file(&path).await?;
         Ok(path)
     }

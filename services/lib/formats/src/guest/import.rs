@@ -2,6 +2,8 @@
 
 use std::{path::PathBuf, str::FromStr};
 
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+
 use crate::{
     guest::{VolumeId, drive::DriveError, volume::is_storage_name},
     settings::excerpt,
@@ -9,6 +11,9 @@ use crate::{
 
 /// The option that names the source.
 pub const OPTION: &str = "import-from";
+
+/// The characters of a member's name that a property string or a path would interpret.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%').add(b',').add(b'/').add(b';').add(b'=');
 
 /// The image that is imported.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +57,32 @@ impl FromStr for Source {
     }
 }
 
+/// Whether a name, a path or an ID is that of a package: an OVA, or an OVF descriptor with the files beside it.
+#[must_use]
+pub fn is_package(name: &str) -> bool {
+    let has = |extension: &str| ["ova", "ovf"].iter().any(|known| known.eq_ignore_ascii_case(extension));
+    name.rsplit_once('.').is_some_and(|(_, extension)| has(extension))
+}
+
+/// The source for a file of a package, such as `local:import/erp.ova/disk%201.vmdk`.
+#[must_use]
+pub fn member_source(package: &str, member: &str) -> String {
+    format!("{package}/{}", utf8_percent_encode(member, ESCAPED))
+}
+
+/// Splits a [`member_source`] into the package, which is a [`Source`], and the name of its file.
+#[must_use]
+pub fn split_member(source: &str) -> Option<(&str, String)> {
+    let (package, member) = source.rsplit_once('/').filter(|(package, _)| is_package(package))?;
+    Some((package, percent_decode_str(member).decode_utf8_lossy().into_owned()))
+}
+
+/// The source itself or, for a file of a package, that package. Whoever may read a package may read its files.
+#[must_use]
+pub fn outer_source(source: &str) -> &str {
+    split_member(source).map_or(source, |(package, _)| package)
+}
+
 /// The storage in the volume part of a line with [`OPTION`].
 ///
 /// # Errors
@@ -78,7 +109,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::guest::keys;
+    use crate::{guest::keys, syntax::property::Properties};
 
     #[test]
     fn only_a_new_volume_of_size_0_is_imported() {
@@ -102,6 +133,15 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn the_name_of_a_member_stays_one_option(member in "[a/,=;% \n\"é.]{1,8}") {
+            let source = member_source("local:import/a.OVA", &member);
+            let line = format!("local:0,{OPTION}={source}");
+            let options = Properties::parse(&line, Some("file")).unwrap();
+            prop_assert_eq!(options.get(OPTION), Some(source.as_str()));
+            prop_assert_eq!(split_member(&source), Some(("local:import/a.OVA", member)));
+        }
+
         #[test]
         fn no_file_of_a_storage_is_outside_it(text in "s:(import|iso)/[a./]{0,8}") {
             if let Ok(Source::Content { file, .. }) = text.parse::<Source>() {

@@ -11,9 +11,12 @@ use nix::{
     errno::Errno,
     fcntl::{AT_FDCWD, RenameFlags, renameat2},
 };
-use quorate_formats::content::{FileId, FileType};
+use quorate_formats::{
+    content::{FileId, FileType},
+    guest::import,
+};
 
-use crate::{Error, Source, write_cache};
+use crate::{Error, Package, Source, write_cache};
 
 /// Data is synced after this many bytes, which bounds both the dirty pages and the duration of any one call.
 const SYNC_BYTES: u64 = 64 << 20;
@@ -82,7 +85,7 @@ impl PartialFile {
         self.file().write_all_at(data, self.bytes + offset as u64).map_err(self.error())
     }
 
-    /// Makes the content durable, and validates it if it is a disk image.
+    /// Makes the content durable, and validates it if it is a disk image, an OVA or an OVF descriptor.
     ///
     /// # Errors
     /// [`Error::Unsafe`] if an image refers to another file; [`Error::Failed`] if it is damaged; [`Error::Full`], [`Error::File`].
@@ -90,6 +93,9 @@ impl PartialFile {
         self.file().set_len(self.bytes).and_then(|()| self.file().sync_all()).map_err(self.error())?;
         let inspect = || Source::inspect(&self.path, &mut |_| ControlFlow::Continue(())).map(drop);
         let inspected = match self.id.kind() {
+            // The digests of the disks are compared at each import, which reads them anyway.
+            FileType::Import if import::is_package(self.id.name()) => Package::open(&self.path)
+                .and_then(|package| package.inspect_members(&mut |_| ControlFlow::Continue(()))),
             FileType::Import => inspect(),
             // Cloud images are often stored as `iso/NAME.img`, but so are other files.
             FileType::Iso if self.id.name().ends_with(".img") => match inspect() {
@@ -100,10 +106,14 @@ impl PartialFile {
         };
         let (volume, hidden) = (self.id.to_string(), self.path.to_string_lossy());
         inspected.map_err(|error| match error {
-            Error::Unsafe { reason, .. } => Error::Unsafe { volume, reason },
-            Error::Failed { reason, .. } => {
-                Error::Failed { reason: reason.replace(&*hidden, self.id.name()), volume }
+            Error::Unsafe { volume: image, reason } => {
+                Error::Unsafe { volume: image.replace(&*hidden, &volume), reason }
             }
+            Error::Failed { volume: image, reason } => Error::Failed {
+                volume: image.replace(&*hidden, &volume),
+                reason: reason.replace(&*hidden, self.id.name()),
+            },
+            Error::Package { reason, .. } => Error::Package { package: volume, reason },
             other => other,
         })
     }

@@ -198,7 +198,7 @@ pub(crate) fn read_header(path: &Path) -> Result<Header, Fault> {
 }
 
 /// Parses the header at the beginning of a stream.
-fn parse_header(mut image: impl io::Read) -> Result<Header, Fault> {
+pub(crate) fn parse_header(mut image: impl io::Read) -> Result<Header, Fault> {
     let broken = |error: qcow2::HeaderError| Fault::Broken(error.to_string());
     let mut bytes = Vec::new();
     image.by_ref().take(qcow2::PREFIX as u64).read_to_end(&mut bytes)?;
