@@ -11,6 +11,7 @@ mod get;
 mod history;
 mod import;
 mod ls;
+pub(super) mod merge;
 mod mkdir;
 mod mv;
 mod plan;

@@ -6,7 +6,7 @@ use tonic::{Status, Streaming};
 
 use crate::output::printable;
 
-/// The document of `pvecm cfg restore -o json` and `pvecm cfg import -o json`.
+/// The JSON document of `pvecm cfg restore`, `pvecm cfg import` and `pvecm pull --config`.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
@@ -19,6 +19,12 @@ pub(super) struct Plan {
     /// Settings that stay inactive until `pvecm cfg activate`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) held: Vec<String>,
+    /// The objects that `pvecm pull --config` adds.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) added: Vec<String>,
+    /// The objects that it leaves out, each with the cause.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) left_out: Vec<String>,
     /// Empty if the plan cannot be applied.
     #[serde(skip)]
     pub(super) id: String,
@@ -55,6 +61,8 @@ impl Plan {
         while let Some(page) = pages.message().await? {
             plan.changes.extend(page.changes.into_iter().map(Change::from));
             plan.skipped.extend(page.skipped);
+            plan.added.extend(page.added);
+            plan.left_out.extend(page.left_out);
             plan.conflicts.extend(page.conflicts.iter().map(|conflict| printable(conflict).into_owned()));
             if let Some(summary) = page.summary {
                 let (unchanged, only_in_store) = (summary.unchanged, summary.only_in_store);
@@ -90,6 +98,21 @@ impl Plan {
             self.only_in_store,
             self.conflicts.len()
         )
+    }
+
+    /// The plan of a merge: one line per object, then the totals.
+    pub(super) fn merge_text(&self) -> String {
+        let lists = [
+            ("add", &self.added),
+            ("held", &self.held),
+            ("left out", &self.left_out),
+            ("conflict", &self.conflicts),
+        ];
+        let lines = lists
+            .into_iter()
+            .flat_map(|(label, items)| items.iter().map(move |item| (label, printable(item))));
+        let text: String = lines.map(|(label, item)| format!("{label:<11}{item}\n")).collect();
+        format!("{text}{} to add, {} left out\n", self.added.len(), self.left_out.len())
     }
 }
 

@@ -13,7 +13,7 @@ use quorate_proto::cluster::v1::{
 };
 use tokio::sync::Notify;
 
-use super::{backup::SNAPSHOT_TIMEOUT, upload::Upload};
+use super::{backup::SNAPSHOT_TIMEOUT, plan::Plan, upload::Upload};
 use crate::{
     ask::confirm,
     client::Client,
@@ -86,26 +86,38 @@ impl Options {
             dry_run: self.dry_run,
         };
         let plan = upload.plan(options, client).await?;
-        plan.warnings.iter().for_each(|warning| warn(printable(warning)));
-        out.answer(&plan, || plan.text())?;
-        if self.dry_run || (plan.changes.is_empty() && plan.conflicts.is_empty()) {
-            return Ok(());
-        }
-        if !plan.conflicts.is_empty() {
-            return Err(Error::Conflicts(plan.conflicts));
-        }
-        if !self.force {
-            confirm(format!("Apply these {} changes? (yes/no): ", plan.changes.len())).await?;
-        }
-        let result = apply(plan.id, client).await?;
-        remark("done", &format!("the config store is at version {}", result.version));
-        if !plan.held.is_empty() {
-            let next = "once the guests are off in the other cluster, run 'pvecm cfg activate'";
-            note(format!("{} setting(s) that start guests or jobs are held; {next}", plan.held.len()));
-        }
-        crate::pvecm::user::warn_of_restrictions(&client.with_new_deadline()).await;
-        Ok(())
+        review(plan, Plan::text, self.dry_run, self.force, client, out).await
     }
+}
+
+/// Prints a plan with `text`, asks for confirmation unless `force` is set, and applies it.
+pub(super) async fn review(
+    plan: Plan,
+    text: fn(&Plan) -> String,
+    dry_run: bool,
+    force: bool,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<(), Error> {
+    plan.warnings.iter().for_each(|warning| warn(printable(warning)));
+    out.answer(&plan, || text(&plan))?;
+    if dry_run || (plan.changes.is_empty() && plan.conflicts.is_empty()) {
+        return Ok(());
+    }
+    if !plan.conflicts.is_empty() {
+        return Err(Error::Conflicts(plan.conflicts));
+    }
+    if !force {
+        confirm(format!("Apply these {} changes? (yes/no): ", plan.changes.len())).await?;
+    }
+    let result = apply(plan.id, client).await?;
+    remark("done", &format!("the config store is at version {}", result.version));
+    if !plan.held.is_empty() {
+        let next = "once the guests are off in the other cluster, run 'pvecm cfg activate'";
+        note(format!("{} setting(s) that start guests or jobs are held; {next}", plan.held.len()));
+    }
+    crate::pvecm::user::warn_of_restrictions(&client.with_new_deadline()).await;
+    Ok(())
 }
 
 /// Starts the restore and waits for it. `--timeout`, if given, limits the wait for each transaction.

@@ -89,6 +89,8 @@ pub(super) fn unusable(format: BackupFormat, path: &Path, source: Box<dyn StdErr
     let path = path.to_owned();
     match format {
         BackupFormat::PmxcfsDatabase => Error::Database { path, source },
-        BackupFormat::Archive | BackupFormat::Unspecified => Error::Archive { path, source },
+        BackupFormat::Archive | BackupFormat::FilesToMerge | BackupFormat::Unspecified => {
+            Error::Archive { path, source }
+        }
     }
 }

@@ -9,6 +9,7 @@
 //! | `upload.rs` | receiving and parsing an upload |
 //! | `plan.rs` | the planner: changes and conflicts, without I/O |
 //! | `identity.rs` | the files that identify a cluster and must not be replaced |
+//! | `merge.rs` | turning another cluster's files into additions to this cluster's, for `pvecm pull --config` |
 //! | `hold.rs` | keeping another cluster's guests and jobs inactive |
 //! | `capacity.rs` | the store's limits and usage |
 //! | `pending.rs` | plans that wait for `ApplyRestore` |
@@ -21,6 +22,7 @@ pub mod backup;
 mod capacity;
 mod hold;
 mod identity;
+mod merge;
 mod pending;
 mod plan;
 pub mod recovery;

@@ -7,11 +7,12 @@ use clusterd_base::blocking;
 use futures_util::TryStreamExt as _;
 use quorate_client::{ConfigStore, Transaction};
 use quorate_config_backup::paths::IMPORT_HOLD;
+use quorate_config_merge::Merged;
 use quorate_daemon::caller;
 use quorate_proto::{
     cluster::v1::{
         ActivateImportRequest, ActivateImportResponse, ApplyRestoreRequest, ApplyRestoreResponse,
-        PlanRestoreRequest, PlanRestoreResponse, RestoreChange, RestoreResult, RestoreSummary,
+        BackupFormat, PlanRestoreRequest, PlanRestoreResponse, RestoreChange, RestoreResult, RestoreSummary,
         plan_restore_request::Part, restore_service_server::RestoreService,
     },
     config::v1::get_status_response::State,
@@ -24,7 +25,7 @@ use super::{
     apply::{self, Restore},
     backup,
     hold::Hold,
-    identity,
+    identity, merge,
     pending::Pending,
     plan::{Change, Plan, Selection},
     recovery, upload,
@@ -90,6 +91,10 @@ impl RestoreService for Service {
             return Err(Error::new(Code::ResourceExhausted, Reason::Overloaded, message).into());
         };
         let requests = requests.map_err(Error::from);
+        let is_merge = options.format() == BackupFormat::FilesToMerge;
+        if is_merge && options.prefix.is_some() {
+            return Err(Error::invalid_field("options.prefix", "a merge takes no prefix").into());
+        }
         let mut upload =
             upload::receive(options.format(), requests, upload::limit(&self.spool), &self.spool).await?;
         if !options.dry_run {
@@ -103,14 +108,16 @@ impl RestoreService for Service {
             Selection { prefix, corosync_conf: options.with_corosync_conf, standalone, also: Vec::new() };
         // An interrupted import may have brought the other cluster's identity along.
         let needs_hold = !identity::is_own(&upload, &header, &current) || current.contains_key(IMPORT_HOLD);
-        let (plan, procedure, (hold, warnings)) = blocking(move || {
+        let (plan, procedure, (hold, warnings), merged) = blocking(move || {
+            let merged =
+                if is_merge { merge::apply(&mut upload.snapshot, &current) } else { Merged::default() };
             let held = needs_hold
                 .then(|| Hold::apply(&mut upload.snapshot, &current, &mut selection))
                 .transpose()?;
             let plan = Plan::of(&upload.snapshot, &current, &selection);
             let is_applicable = !options.dry_run && plan.conflicts.is_empty() && !plan.changes.is_empty();
             let procedure = is_applicable.then(|| Restore::of(&plan, &current, standalone));
-            Ok::<_, Error>((plan, procedure, held.unwrap_or_default()))
+            Ok::<_, Error>((plan, procedure, held.unwrap_or_default(), merged))
         })
         .await??;
         let foreign = upload.cluster.filter(|cluster| *cluster != header.cluster);
@@ -122,11 +129,17 @@ impl RestoreService for Service {
                 .unwrap_or_default(),
             unchanged: plan.unchanged as u64,
             only_in_store: plan.only_in_store as u64,
-            warnings: foreign.map(warning).into_iter().chain(warnings).collect(),
+            warnings: foreign
+                .map(warning)
+                .into_iter()
+                .chain(warnings)
+                .chain(merged.warnings.clone())
+                .collect(),
             held: hold.items(),
             supports_hold: true,
         };
-        Ok(Response::new(tokio_stream::iter(pages(&plan, summary).map(Ok).collect::<Vec<_>>())))
+        let pages = merge_pages(&merged).chain(pages(&plan, summary));
+        Ok(Response::new(tokio_stream::iter(pages.map(Ok).collect::<Vec<_>>())))
     }
 
     async fn apply_restore(
@@ -172,6 +185,14 @@ impl RestoreService for Service {
         }
         Ok(Response::new(ActivateImportResponse { settings: released.items() }))
     }
+}
+
+fn merge_pages(merged: &Merged) -> impl Iterator<Item = PlanRestoreResponse> {
+    let empty = PlanRestoreResponse::default;
+    let added = merged.added.chunks(PAGE_SIZE);
+    let added = added.map(move |page| PlanRestoreResponse { added: page.to_vec(), ..empty() });
+    let left_out = merged.left_out.chunks(PAGE_SIZE);
+    added.chain(left_out.map(move |page| PlanRestoreResponse { left_out: page.to_vec(), ..empty() }))
 }
 
 fn pages(plan: &Plan, summary: RestoreSummary) -> impl Iterator<Item = PlanRestoreResponse> {

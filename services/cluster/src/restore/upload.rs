@@ -8,7 +8,7 @@ use std::{
 use bytes::{Buf as _, Bytes};
 use clusterd_base::blocking;
 use nix::sys::statvfs::statvfs;
-use quorate_config_backup::{Snapshot, archive, database};
+use quorate_config_backup::{Entry, Node, Snapshot, archive, database, paths::path_problem};
 use quorate_daemon::telemetry::chain;
 use quorate_proto::cluster::v1::{BackupFormat, PlanRestoreRequest, plan_restore_request::Part};
 use quorate_types::Reason;
@@ -23,6 +23,8 @@ use crate::{
 
 /// Largest upload in bytes: the largest snapshot, with room for the overhead of either format.
 const UPLOAD_MAX: u64 = 16 << 30;
+/// Largest total of the files to merge, in bytes.
+const MERGE_MAX: u64 = 64 << 20;
 /// Error messages travel in an HTTP/2 trailer, so a long list of problems is truncated to this many bytes.
 const MESSAGE_MAX: usize = 1500;
 /// Chunks buffered for the archive reader.
@@ -64,6 +66,7 @@ pub(super) async fn receive(
     match format {
         BackupFormat::Archive => upload(Reason::Archive).into_archive().await,
         BackupFormat::PmxcfsDatabase => upload(Reason::Database).into_database(spool).await,
+        BackupFormat::FilesToMerge => upload(Reason::Archive).into_files().await,
         BackupFormat::Unspecified => {
             Err(Error::invalid_field("options.format", "a supported backup format is required"))
         }
@@ -103,7 +106,7 @@ impl<S: Stream<Item = Result<PlanRestoreRequest>> + Unpin> Upload<S> {
                 self.is_complete = true;
                 return Ok(None);
             }
-            Some(Part::Options(_)) | None => {
+            Some(Part::Options(_) | Part::File(_)) | None => {
                 return Err(Error::invalid_field("part", "expected data or the end marker"));
             }
         };
@@ -134,6 +137,32 @@ impl<S: Stream<Item = Result<PlanRestoreRequest>> + Unpin> Upload<S> {
         // Padding may follow the end of a tar archive.
         while self.next().await?.is_some() {}
         Ok(Backup { snapshot, cluster: Some(manifest.cluster), node: Some(manifest.node) })
+    }
+
+    /// Takes only the files that a merge reads.
+    async fn into_files(mut self) -> Result<Backup> {
+        let mut snapshot = Snapshot::new();
+        loop {
+            let file = match self.requests.next().await.transpose()?.and_then(|request| request.part) {
+                Some(Part::File(file)) => file,
+                Some(Part::End(_)) => return Ok(Backup { snapshot, cluster: None, node: None }),
+                _ => return Err(Error::invalid_field("part", "expected a file or the end marker")),
+            };
+            self.received += (file.path.len() + file.content.len()) as u64;
+            if self.received > self.limit.min(MERGE_MAX) {
+                return Err(invalid(
+                    self.reason,
+                    "the files exceed 64 MiB, or a quarter of the node's available memory",
+                ));
+            }
+            if path_problem(&file.path).is_some() || !quorate_config_merge::is_input(&file.path) {
+                return Err(Error::invalid_field(
+                    "file.path",
+                    "expected a file that can be merged, such as user.cfg",
+                ));
+            }
+            snapshot.insert(file.path, Entry { node: Node::File(file.content), version: 0, modified: 0 });
+        }
     }
 
     /// SQLite needs random access, so the upload is written to a private directory first.
