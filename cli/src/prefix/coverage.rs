@@ -9,8 +9,10 @@ use super::{Form, MANUALS, definition, expand, gap, options, subcommands, tests:
 
 const PROGRAMS: [&str; 7] = ["qm", "pct", "vzdump", "qmrestore", "pvesm", "pvesr", "pveam"];
 /// The options that commands take out of their `--KEY VALUE` pairs.
-const AMONG_KEYS: [(&str, &str); 5] = [
+const AMONG_KEYS: [(&str, &str); 7] = [
     ("qm create", "archive bwlimit force live-restore pool start storage unique"),
+    ("qm import", "dryrun format storage"),
+    ("qm importovf", "dryrun format"),
     ("qm set", "delete digest force revert skiplock"),
     ("pct create", "password pool ssh-public-keys start storage"),
     ("pct restore", "force pool start storage unique"),

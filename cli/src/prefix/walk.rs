@@ -134,7 +134,7 @@ impl Walk<'_> {
             _ if text.contains('=') => (None, false),
             Some(option) => (self.take_boolean(option), takes_next(option) && has_word),
             None if !self.among_keys => (None, false),
-            None if matches!(name, "start" | "skiplock") => (None, false),
+            None if matches!(name, "start" | "skiplock" | "dryrun") => (None, false),
             None if name == "password" => (None, !self.peek().is_some_and(|next| next.starts_with("--"))),
             // The value of any other key may begin with a dash: `--args -S`.
             None => ((!has_word && !self.passes_rest() && is_boolean_key(name)).then_some(true), true),

@@ -40,7 +40,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// The checksum that is computed for every upload unless another is requested.
 const SHA256: &str = "sha256";
 
-/// Copy a local file to a storage: an ISO image, a container template, a disk image for import, or a snippet.
+/// Copy a local file to a storage: an ISO image, a container template, a disk image or an OVA for import, or a snippet.
 ///
 /// The node verifies a checksum of the data, and rejects a disk image that refers to another file.
 #[derive(Debug, clap::Args)]

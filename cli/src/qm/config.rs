@@ -16,7 +16,7 @@ use crate::{
 /// Time for what makes or deletes disks.
 const DISKS: Duration = Duration::from_secs(60);
 /// Time for copying or erasing an image of any size.
-const IMPORT: Duration = Duration::from_secs(24 * 3600);
+pub(super) const IMPORT: Duration = Duration::from_secs(24 * 3600);
 
 /// Create a VM and its disks.
 ///

@@ -103,6 +103,7 @@ pub(crate) fn read(words: &[String]) -> Result<Entries, Error> {
         match key {
             "start" => entries.start = flag(attached, &mut words),
             "skiplock" => entries.skip_lock = flag(attached, &mut words),
+            "dryrun" => put(&mut entries, key, u8::from(flag(attached, &mut words)).to_string()),
             _ => match attached.or_else(|| words.next().cloned()) {
                 Some(value) => put(&mut entries, key, value),
                 None if key == "cipassword" => put(&mut entries, key, String::new()),

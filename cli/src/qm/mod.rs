@@ -9,6 +9,7 @@ pub(crate) mod disk;
 pub(crate) mod entries;
 mod follow;
 mod guest;
+mod import;
 pub(crate) mod list;
 pub(crate) mod migrate;
 pub(crate) mod pending;
@@ -116,6 +117,8 @@ pub(crate) enum Command {
     Template(Guest),
     #[command(subcommand)]
     Disk(disk::DiskCommand),
+    Importovf(import::ImportOvfArgs),
+    Import(import::ImportArgs),
     /// Import a disk image; the same as `qm disk import`.
     Importdisk(disk::ImportArgs),
     /// Move a disk; the same as `qm disk move`.

@@ -53,6 +53,8 @@ impl Program for Cli {
             Command::Clone(args) => clone::clone(args, client, out).await,
             Command::Template(args) => clone::template(&args, client, out).await,
             Command::Disk(args) => disk::disk(args, client, out).await,
+            Command::Importovf(args) => super::import::import_ovf(args, client, out).await,
+            Command::Import(args) => super::import::import(args, client, out).await,
             Command::Importdisk(args) => disk::import(args, client, out).await,
             Command::MoveDisk(args) => disk::move_disk(args, client, out).await,
             Command::Rescan(args) => super::rescan::rescan(MACHINE, &args, client, out).await,

@@ -1,12 +1,15 @@
 """What a fresh cluster lacks: shared storage and a container template, which take the root password, and a bridge."""
 
 import base64
+import tarfile
+from pathlib import Path
 
 from audit import audit
 from case import Case
 from cluster import LAB, ROOT_PASSWORD, on, shared_directory
 
 PASSWORD_FIELD = "Root password of hp1"
+OVF_SAMPLES = Path(__file__).parents[3] / "services/lib/foreign/tests/data/ovf"
 
 
 class Storage(Case):
@@ -82,6 +85,29 @@ class Storage(Case):
         secret = ROOT_PASSWORD.encode()
         found = [text in written for text in (b"root password rejected", secret, base64.b64encode(secret).rstrip(b"="))]
         self.assertEqual(found, [True, False, False])
+
+    def test_an_ova_is_uploaded_and_imported(self):
+        page = self.page
+        with tarfile.open(LAB / "ubuntu.ova", "w") as archive:
+            for file in OVF_SAMPLES.glob("ubuntu.*"):
+                archive.add(file, file.name)
+        self.as_root("/storage/hp2/shared/content/import")
+        page.click("Upload")
+        page.attach("File*", LAB / "ubuntu.ova")
+        page.click("Upload")
+        page.sees("ubuntu.ova was uploaded to shared")
+        self.addCleanup(on, "hp2", "pvesm free shared:import/ubuntu.ova")
+        page.menu("Actions for ubuntu.ova", "Import as VM")
+        page.sees("'sound' is not imported", "net0 (e1000)")
+        self.assertEqual([page.value("Name"), page.value("Memory")], ["ubuntu", "512"])
+        self.assertEqual(audit(page, "dialog-import-ova", "[role=dialog]"), [])
+        page.picture("dialog-import-ova")
+        page.fill("VMID", "212")
+        page.fill("Memory", "64")
+        page.click("Import")
+        page.sees("VM 212 was created")
+        self.addCleanup(on, "hp2", "qm destroy 212")
+        self.assertRegex(on("hp2", "qm config 212"), r"(?s)memory: 64\n.*net0: e1000=.*vmbr0\n.*sata0: .*size=8G")
 
     def test_a_chosen_storage_is_not_replaced_while_it_is_unavailable(self):
         page = self.page

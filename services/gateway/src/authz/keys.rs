@@ -74,7 +74,7 @@ impl Subject<'_> {
             for part in property::parts(value) {
                 match part.key {
                     None | Some("file" | "volume") => medium(self.vmid, part.value, required),
-                    Some(import::OPTION) => volumes::read(part.value, required),
+                    Some(import::OPTION) => volumes::read(import::outer_source(part.value), required),
                     Some(_) => {}
                 }
             }

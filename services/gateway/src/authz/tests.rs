@@ -229,6 +229,8 @@ async fn a_new_guest_takes_its_privileges_from_its_pool() {
         ("dev", "scsi0:dev:0,import-from=dev:100/vm-100-disk-0.raw", ""),
         ("dev", "scsi0:dev:0,import-from=dev:200/vm-200-disk-0.raw", "/vms/200 VM.Clone"),
         ("dev", "scsi0:dev:0,import-from=prod:import/a.raw", "/storage/prod Datastore.Audit"),
+        ("dev", "scsi0:dev:0,import-from=dev:import/a.ova/a.vmdk", ""),
+        ("dev", "scsi0:dev:0,import-from=prod:import/a.ova/a.vmdk", "/storage/prod Datastore.Audit"),
         ("dev", "scsi0:dev:0,import-from=/dev/sda", "/storage Datastore.Allocate"),
         ("dev", "net0:virtio,bridge=vmbr1", "/sdn/zones/localnetwork/vmbr1 SDN.Use"),
         ("dev", "net0:virtio,bridge=vmbr1,tag=10", ""),

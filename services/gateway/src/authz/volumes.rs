@@ -79,6 +79,10 @@ pub(super) fn get_content(request: api::GetContentRequest, required: &mut Requir
     inspect(&request.volume_id, required);
 }
 
+pub(super) fn import_metadata(request: api::GetImportMetadataRequest, required: &mut Requirements) {
+    read(&request.source, required);
+}
+
 pub(super) fn update_content(request: api::UpdateContentRequest, required: &mut Requirements) {
     archive(&request.volume_id, required);
 }

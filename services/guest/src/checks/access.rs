@@ -273,7 +273,8 @@ fn without_import(key: &str, value: &str) -> Result<Option<String>, Error> {
         return Ok(None);
     }
     let mut options = Properties::parse(value, Some("file")).map_err(|why| KeyError::new(key, why))?;
-    let source = options.take(import::OPTION).unwrap_or_default().parse::<import::Source>();
+    let source = options.take(import::OPTION).unwrap_or_default();
+    let source = import::outer_source(&source).parse::<import::Source>();
     if let import::Source::Path(_) = source.map_err(|why| KeyError::new(key, why))? {
         Access::Session.require_root(key, "a login cannot import from a host path, only from a storage")?;
     }

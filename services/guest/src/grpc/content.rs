@@ -1,6 +1,8 @@
 //! ContentService.
 
-use guestd_volumes::content::{download::download, query::query, sort_key, upload::upload};
+use guestd_volumes::content::{
+    appliance::import_metadata, download::download, query::query, sort_key, upload::upload,
+};
 use quorate_daemon::page::page;
 use quorate_proto::guest::v1::{self as api, content_service_server::ContentService};
 use tonic::{Request, Response, Status, Streaming};
@@ -33,6 +35,17 @@ impl ContentService for Service {
             .await?;
         let content = self.guests.contents.content(&request.into_inner().volume_id).await?;
         Ok(Response::new(api::GetContentResponse { content: Some(content) }))
+    }
+
+    async fn get_import_metadata(
+        &self,
+        request: Request<api::GetImportMetadataRequest>,
+    ) -> Result<Response<api::GetImportMetadataResponse>, Status> {
+        if request.get_ref().source.starts_with('/') {
+            let reason = "a login cannot import from a host path, only from a storage";
+            Access::of(&request).require_root("source", reason)?;
+        }
+        Ok(Response::new(import_metadata(&self.guests.storages, request.get_ref()).await?))
     }
 
     async fn upload_content(

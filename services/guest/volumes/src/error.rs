@@ -164,6 +164,14 @@ pub enum Error {
         /// The cause.
         reason: String,
     },
+    /// An OVA or an OVF descriptor is invalid, damaged or unsupported.
+    #[error("cannot import '{package}': {reason}")]
+    PackageInvalid {
+        /// Its file.
+        package: String,
+        /// The cause.
+        reason: String,
+    },
     /// A volume cannot be created or read.
     #[error("volume '{volume}': {reason}")]
     VolumeFailed {
@@ -294,6 +302,9 @@ impl Error {
             Self::ImageUnsafe { volume, .. } => {
                 (FailedPrecondition, Reason::ImageUnsafe, vec![("volume", volume.clone())])
             }
+            Self::PackageInvalid { package, .. } => {
+                (FailedPrecondition, Reason::DescriptorInvalid, vec![("volume", package.clone())])
+            }
             Self::VolumeFailed { volume, .. } => {
                 (FailedPrecondition, Reason::VolumeFailed, vec![("volume", volume.clone())])
             }
@@ -337,6 +348,7 @@ impl From<quorate_storage::Error> for Error {
             Storage::Exists(volume) => Self::VolumeExists(volume),
             Storage::Failed { volume, reason } => Self::VolumeFailed { volume, reason },
             Storage::Unsafe { volume, reason } => Self::ImageUnsafe { volume, reason },
+            Storage::Package { package, reason } => Self::PackageInvalid { package, reason },
             Storage::File { path, source } => Self::File { path, source },
         }
     }

@@ -11,7 +11,7 @@ import { rootHeaders } from "../api/root-password.js";
 import { deleteAsRoot } from "../login/root-password.js";
 import { can, canSomewhere, mayActAsRoot } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
-import { findGuest, type StorageProps } from "../state/resources.js";
+import { findGuest, findStorage, onlineNodes, type StorageProps } from "../state/resources.js";
 import { href, route } from "../state/router.js";
 import { runTask, startTask } from "../tasks/start.js";
 import { isActive, tasks } from "../tasks/store.js";
@@ -43,10 +43,11 @@ import { TransferMeter } from "./upload-parts.js";
 
 const RestoreDialog = lazy(() => import("../guests/backups/restore.js").then((module) => module.RestoreDialog), true);
 const FilesDialog = lazy(() => import("../guests/backups/files.js").then((module) => module.FilesDialog), true);
+const ImportDialog = lazy(() => import("../guests/create/appliance.js").then((module) => module.ImportDialog), true);
 
 const HINTS: Record<string, string> = {
   iso: "Upload an installer, then create a VM that boots from it.",
-  import: "Upload a cloud image or another disk image, then create a VM from it.",
+  import: "Upload an OVA, a cloud image or another disk image, then create a VM from it.",
   images: "Disks appear here when a VM is created on this storage.",
   rootdir: "Volumes appear here when a container is created on this storage.",
   vztmpl: "Upload a template or download it from a URL, then create a container from it.",
@@ -152,11 +153,17 @@ function Volumes({ storage, type }: StorageProps & { type: string }) {
     const ownsBackup =
       type === "backup" && can(path, "Datastore.AllocateSpace") && can(`/vms/${file.vmid}`, "VM.Backup");
     const mayManage = ownsBackup || can(path, "Datastore.Allocate");
-    const mayRestore =
-      type === "backup" &&
-      mayManage &&
-      (ownsBackup || canSomewhere("/vms", "VM.Allocate") || canSomewhere("/pool", "VM.Allocate"));
+    const mayCreate = canSomewhere("/vms", "VM.Allocate") || canSomewhere("/pool", "VM.Allocate");
+    const mayRestore = type === "backup" && mayManage && (ownsBackup || mayCreate);
+    const nodes = () => [node, ...onlineNodes.value.filter((other) => storage.shared && findStorage(other, name))];
     return [
+      mayCreate &&
+        ["ova", "ovf"].includes(file.format) && {
+          label: "Import as VM",
+          icon: "download",
+          disabled: readOnly.value,
+          run: () => openDialog((close) => <ImportDialog source={file.volumeId} nodes={nodes()} close={close} />),
+        },
       mayRestore && {
         label: "Restore",
         icon: "undo",

@@ -6,7 +6,7 @@ export type Uploadable = "iso" | "import" | "vztmpl";
 /** The extensions that each accepts. */
 export const EXTENSIONS: Record<Uploadable, string[]> = {
   iso: ["iso", "img"],
-  import: ["qcow2", "raw", "vmdk", "vdi", "vhd", "vhdx", "img"],
+  import: ["qcow2", "raw", "vmdk", "vdi", "vhd", "vhdx", "img", "ova", "ovf"],
   vztmpl: ["tar", "tar.gz", "tar.xz", "tar.zst", "tar.bz2"],
 };
 

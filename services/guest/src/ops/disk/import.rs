@@ -2,7 +2,7 @@
 //!
 //! An image is copied before the configuration changes, and without the guest lock: a long copy delays no other command.
 
-use std::{ops::ControlFlow, sync::Arc};
+use std::{ops::ControlFlow, path::PathBuf, sync::Arc};
 
 use guest_core::new_volume;
 use guestd_registry::{engine::Operation, task::ProgressSink};
@@ -19,7 +19,7 @@ use quorate_formats::{
     syntax::property::{self, Properties},
 };
 use quorate_proto::guest::v1::{ConfigEntry, ImportDiskRequest, SetConfigRequest};
-use quorate_storage::Source;
+use quorate_storage::{Package, Source};
 use quorate_types::{GuestKind, Vmid};
 use tokio_util::sync::CancellationToken;
 
@@ -198,13 +198,13 @@ pub(crate) async fn check_not_migrating(guests: &Guests, vmid: Vmid) -> Result<(
 }
 
 async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Source, Place), Error> {
-    let path = match text.parse::<import::Source>().map_err(|why| Error::invalid(OPTION, why.to_string()))? {
+    let member = import::split_member(text).map(|(_, member)| member);
+    let source = import::outer_source(text).parse::<import::Source>();
+    let path = match source.map_err(|why| Error::invalid(OPTION, why.to_string()))? {
         import::Source::Path(path) => path,
-        import::Source::Content { storage, file } => {
-            let storage = guests.storages.storage(&storage).await?;
-            let path = storage.directory()?.join(file);
-            storage.check_file(&path).await?;
-            path
+        import::Source::Content { storage, file } => guests.storages.file_path(&storage, &file).await?,
+        import::Source::Volume(_) if member.is_some() => {
+            return Err(Error::invalid(OPTION, "an OVA must be a file, or in a storage's import content"));
         }
         import::Source::Volume(volume) => {
             // Unlike a clone, an import takes no point-in-time view.
@@ -218,7 +218,14 @@ async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Sour
         if cancelled.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
     let place = guests.storages.place_of(&path).await;
-    let inspected = place.io(move || Ok(Source::inspect(&path, &mut observe)?)).await;
+    let host_path = text.starts_with('/').then(|| PathBuf::from(text));
+    let inspect = move || match (member, host_path) {
+        // A directory of the host may have the name of the OVA that was unpacked into it.
+        (Some(_), Some(file)) if path.is_dir() => Source::inspect(&file, &mut observe),
+        (Some(member), _) => Package::open(&path)?.disk(&member, &mut observe),
+        (None, _) => Source::inspect(&path, &mut observe),
+    };
+    let inspected = place.io(move || Ok(inspect()?)).await;
     task.check_cancelled()?;
     Ok((inspected?, place))
 }

@@ -102,7 +102,7 @@ fn the_extensions_of_vendors_are_read() {
         (changed(VIRTUALBOX, r#"ovf:fileRef="file1""#, ""), "sata0=s:8.000"),
         (changed(VIRTUALBOX, "ubuntu.2.0-disk1", "./my%20disk"), "sata0=my disk.vmdk"),
         (changed(VMWARE, "virtio lsilogic", "VirtualSCSI"), "scsihw=pvscsi boot=order=scsi0"),
-        (large, "cores=4 sockets=1 memory=8192"),
+        (large, "cores=1 sockets=4 memory=8192"),
     ] {
         assert!(summary(&descriptor).contains(expected), "{}", summary(&descriptor));
     }

@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::{Context, Error, MESSAGE_MAX, Param, Result, Route, context::upid, reply::object};
 
 /// The path of a storage on a node.
-const STORAGE: &str = "/nodes/{node}/storage/{storage}";
+pub(super) const STORAGE: &str = "/nodes/{node}/storage/{storage}";
 /// The size of an upload's messages, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -71,7 +71,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// The volume ID in the path, which may omit the storage.
-fn volume_id(c: &Context) -> Result<String> {
+pub(super) fn volume_id(c: &Context) -> Result<String> {
     let (storage, volume) = (c.text("storage"), c.text("volume"));
     match volume.split_once(':').filter(|(prefix, _)| !prefix.contains('/')) {
         None => Ok(format!("{storage}:{volume}")),

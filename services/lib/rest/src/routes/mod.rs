@@ -13,6 +13,7 @@ mod guest;
 mod ha;
 mod health;
 mod host;
+mod import;
 mod jobs;
 mod journal;
 mod network;
@@ -35,6 +36,7 @@ pub(crate) fn all() -> Vec<Route> {
         backup::routes(),
         backup_files::routes(),
         content::routes(),
+        import::routes(),
         ha::routes(),
         health::routes(),
         storage::routes(),

@@ -11,7 +11,7 @@ import { findGuest, guests } from "../../state/resources.js";
 import { href } from "../../state/router.js";
 import { runTask } from "../../tasks/start.js";
 import { toast } from "../../ui/index.js";
-import { type Config, isDrive } from "../config/model.js";
+import { type Change, type Config, isDrive } from "../config/model.js";
 import { formatOn } from "../config/sources.js";
 import { entriesOf } from "../config/store.js";
 import {
@@ -145,6 +145,14 @@ export async function createVm(values: Vm, inherited?: Config): Promise<number> 
     ...(inherited && cloudInitOf(values, inherited.get("ipconfig0"))),
   });
   return create({ vmid, type: "vm", call }, values, { entries });
+}
+
+/** Creates a VM with a complete configuration, and returns its VMID. */
+export function createConfigured(values: Common, config: Change): Promise<number> {
+  const request = { vmid: Number(values.vmid), pool: values.pool, entries: entriesOf(config) };
+  const call: Creation["call"] = (setup, options) =>
+    client(GuestService, values.node).create({ ...request, setup }, options);
+  return create({ vmid: request.vmid, type: "vm", call }, values, {});
 }
 
 /** Creates a container and returns its VMID. */
