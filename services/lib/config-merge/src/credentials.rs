@@ -12,8 +12,8 @@ use crate::{Merge, content, text};
 
 /// The credential files of both sides.
 pub(crate) struct Credentials {
-    their_shadow: String,
-    our_shadow: String,
+    /// The source's file, and this cluster's.
+    shadows: [String; 2],
     /// `None` if the file cannot be edited.
     their_factors: Option<FactorFile>,
     our_factors: Option<FactorFile>,
@@ -26,8 +26,7 @@ pub(crate) struct Credentials {
 impl Credentials {
     pub(crate) fn new(merge: &Merge<'_>) -> Self {
         Self {
-            their_shadow: text(merge.source, SHADOW_CFG).into_owned(),
-            our_shadow: text(merge.here, SHADOW_CFG).into_owned(),
+            shadows: [merge.source, merge.here].map(|files| text(files, SHADOW_CFG).into_owned()),
             their_factors: FactorFile::parse(content(merge.source, TFA_CFG)),
             our_factors: FactorFile::parse(content(merge.here, TFA_CFG)),
             with_factor: tfa::users_with_factor(content(merge.source, TFA_CFG)),
@@ -36,13 +35,17 @@ impl Credentials {
         }
     }
 
+    /// Whether a user has the same password hash on both sides, or none.
+    pub(crate) fn has_same_password(&self, user: &str) -> bool {
+        let [theirs, ours] = hashes(&self.shadows, user);
+        theirs == ours
+    }
+
     /// Copies a user's password and second factors, or neither. Credentials that are here already are accepted only if they are
     /// the source's, as after an interrupted merge.
     pub(crate) fn copy_user(&mut self, user: &str) -> Result<(), &'static str> {
         const STALE: &str = "a password or second factor for this name exists here";
-        let name = shadow::name_of(user);
-        let [theirs, ours] = [&self.their_shadow, &self.our_shadow]
-            .map(|file| name.and_then(|name| shadow::hash_of(file, name)));
+        let (name, [theirs, ours]) = (shadow::name_of(user), hashes(&self.shadows, user));
         if ours.is_some() && ours != theirs {
             return Err(STALE);
         }
@@ -79,17 +82,29 @@ impl Credentials {
 
 /// Copies the secret of an API token.
 pub(crate) fn copy_token(merge: &mut Merge<'_>, id: &str) -> Result<(), &'static str> {
-    let secret_in = |file: &[u8]| {
-        let file = String::from_utf8_lossy(file);
-        lf_lines(&file).find_map(|line| Some(line.strip_prefix(id)?.strip_prefix(' ')?.to_owned()))
-    };
     let is_valid = |secret: &String| !secret.is_empty() && secret.bytes().all(|byte| byte.is_ascii_graphic());
     let secret =
-        secret_in(content(merge.source, TOKEN_CFG)).filter(is_valid).ok_or("it has no valid secret")?;
-    match secret_in(merge.current(TOKEN_CFG)) {
+        secret_in(content(merge.source, TOKEN_CFG), id).filter(is_valid).ok_or("it has no valid secret")?;
+    match secret_in(merge.current(TOKEN_CFG), id) {
         Some(own) if own != secret => return Err("another secret for this name exists here"),
         Some(_) => {}
         None => merge.write(TOKEN_CFG, tokens::with_secret(merge.current(TOKEN_CFG), id, &secret)),
     }
     Ok(())
+}
+
+/// Whether an API token has the same secret on both sides, although one side may have hashed it.
+pub(crate) fn has_same_secret(merge: &Merge<'_>, id: &str) -> bool {
+    let [theirs, ours] =
+        [merge.source, merge.here].map(|files| secret_in(&tokens::all_hashed(content(files, TOKEN_CFG)), id));
+    theirs == ours
+}
+
+fn secret_in(file: &[u8], id: &str) -> Option<String> {
+    lf_lines(&String::from_utf8_lossy(file))
+        .find_map(|line| Some(line.strip_prefix(id)?.strip_prefix(' ')?.to_owned()))
+}
+
+fn hashes<'a>(shadows: &'a [String; 2], user: &str) -> [Option<&'a str>; 2] {
+    shadows.each_ref().map(|file| shadow::hash_of(file, shadow::name_of(user)?))
 }

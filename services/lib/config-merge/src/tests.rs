@@ -123,6 +123,17 @@ fn a_user_whose_restriction_is_left_out_arrives_disabled() {
 }
 
 #[test]
+fn a_user_or_token_that_differs_only_in_its_secret_is_named() {
+    let users = (USER_CFG, "user:ann@pve:1:0:::::\ntoken:ann@pve!ci:0:0::\n");
+    let source = [users, (SHADOW_CFG, "ann:$5$a:\n"), (TOKEN_CFG, "ann@pve!ci one\n")];
+    let (report, _) = merged(&source, &[users]);
+    assert_lines(&report.left_out, &["user 'ann@pve': it exists here", "token 'ann@pve!ci'"]);
+    assert!(report.files.is_empty());
+    let hashed = format!("ann@pve!ci {}\n", tokens::hashed("one"));
+    assert_lines(&merged(&source, &[users, source[1], (TOKEN_CFG, &hashed)]).0.left_out, &[]);
+}
+
+#[test]
 fn no_password_arrives_without_its_second_factor() {
     let source = [
         (USER_CFG, "user:ann@pve:1:0:::::\n"),

@@ -18,7 +18,7 @@ use quorate_formats::{
 
 use crate::{
     Merge, OBJECTS_MAX, content,
-    credentials::{Credentials, copy_token},
+    credentials::{Credentials, copy_token, has_same_secret},
     listed, text,
 };
 
@@ -126,7 +126,8 @@ impl Users<'_, '_> {
         let (mut credentials, mut new) = (Credentials::new(self.merge), BTreeMap::new());
         let (theirs, mut used_realms) = (self.theirs, BTreeSet::new());
         for (name, user) in &theirs.users {
-            if name == ROOT || self.ours.users.get(name) == Some(user) {
+            if name == ROOT || self.ours.users.get(name) == Some(user) && credentials.has_same_password(name)
+            {
                 continue;
             }
             let realm = name.rsplit_once('@').map_or("", |(_, realm)| realm);
@@ -170,7 +171,10 @@ impl Users<'_, '_> {
 
     fn add_tokens(&mut self) {
         let (theirs, ours) = (self.theirs, self.ours);
-        for (id, token) in theirs.tokens.iter().filter(|(id, token)| ours.tokens.get(*id) != Some(*token)) {
+        for (id, token) in &theirs.tokens {
+            if ours.tokens.get(id) == Some(token) && has_same_secret(self.merge, id) {
+                continue;
+            }
             let user = owner(id);
             let outcome = if !self.subjects.contains(user) {
                 Err("only the tokens of new users are copied")
