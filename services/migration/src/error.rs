@@ -50,6 +50,8 @@ pub(crate) enum Error {
     GuestIsHere(u32),
     #[error("the migration is being rolled back")]
     RolledBack,
+    #[error("the migration's lock was removed from the guest; migrate it again")]
+    LockRemoved,
     #[error("the migration record no longer exists")]
     RecordDeleted,
     /// A record or a journal entry was written by a newer release.
@@ -107,7 +109,7 @@ impl From<Error> for Status {
             Error::InvalidField { field, description } => return status::invalid_field(field, description),
             Error::Tunnel { .. } => return Self::failed_precondition(message),
             Error::RolledBack => return Self::cancelled(message),
-            Error::RecordDeleted => return Self::aborted(message),
+            Error::RecordDeleted | Error::LockRemoved => return Self::aborted(message),
             Error::Journal { .. } | Error::Identity { .. } | Error::Internal(_) => {
                 return Self::internal(message);
             }

@@ -73,6 +73,13 @@ struct Node {
     volumes: OnceLock<Routes>,
 }
 
+impl Node {
+    /// New clients for a thread that copies volumes. A connection is carried by the thread that first uses it, and ends with that.
+    fn own_clients(&self) -> local::LocalClients {
+        local::LocalClients::new(self.peers.root())
+    }
+}
+
 /// Entry point of the `migrationd` program.
 pub fn main() -> std::process::ExitCode {
     quorate_daemon::daemon_main(NAME, run)

@@ -192,6 +192,7 @@ impl MigrationPeerService for Service {
             software_version,
             temporary,
             supports_replicas: true,
+            supports_write_modes: true,
         }))
     }
 
@@ -216,7 +217,7 @@ impl MigrationPeerService for Service {
             return Err(Error::ForeignVolume(first.volume_id).into());
         }
         let (sender, stream) = mpsc::channel(CHUNKS_IN_FLIGHT);
-        let mut storage = self.node.local.storage();
+        let mut storage = self.node.own_clients().storage();
         let written = async move { storage.write_volume(ReceiverStream::new(stream)).await };
         let written = tokio::spawn(written.in_current_span());
         let mut next = Some(first);
@@ -228,6 +229,7 @@ impl MigrationPeerService for Service {
                 data: chunk.data,
                 complete: chunk.complete,
                 archive: chunk.archive,
+                mode: chunk.mode,
             };
             if sender.send(chunk).await.is_err() {
                 break;
@@ -236,7 +238,7 @@ impl MigrationPeerService for Service {
         }
         drop(sender);
         let written = written.await.map_err(Error::from)??.into_inner();
-        Ok(Response::new(WriteVolumeResponse { bytes_written: written.bytes_written }))
+        Ok(Response::new(WriteVolumeResponse { bytes_written: written.bytes_written, mode: written.mode }))
     }
 
     async fn discard(&self, request: Request<DiscardRequest>) -> Result<Response<DiscardResponse>, Status> {

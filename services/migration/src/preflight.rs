@@ -56,6 +56,8 @@ pub(crate) struct Preflight {
     pub(crate) kind: datacenter::MigrationType,
     /// Set for a running container, which is shut down and restarted on the target.
     pub(crate) shutdown_timeout: Option<Duration>,
+    /// The target can update a copy, so the volumes of that container are copied before its shutdown.
+    pub(crate) can_copy_ahead: bool,
     /// The HA agent has requested the migration.
     pub(crate) for_ha: bool,
     /// With `two_node`, the source stays quorate without the target.
@@ -248,6 +250,7 @@ async fn lock_and_check(
     let zeroing_time = volumes.iter().filter(|volume| !volume.provided).map(zeroing).sum();
     let inspection = check_target(node, request, &facts, &config, &volumes, &network).await;
     let mut is_temporary = inspection.as_ref().map_or(true, |inspection| inspection.temporary);
+    let can_copy_ahead = inspection.as_ref().is_ok_and(|inspection| inspection.supports_write_modes);
     match inspection {
         Ok(inspection) => {
             obstacles.extend(inspection.obstacles);
@@ -286,6 +289,7 @@ async fn lock_and_check(
         network,
         kind,
         shutdown_timeout,
+        can_copy_ahead,
         for_ha,
         is_two_node,
         zeroing_time,

@@ -1,4 +1,4 @@
-//! Copies the data of a tunnel connection. Each of QEMU's connections has a thread, so that encryption scales with the cores.
+//! Copies the data of a tunnel connection. Each connection has a thread, so that encryption scales with the cores.
 
 use std::{io, os::fd::AsFd as _, thread};
 
@@ -8,42 +8,61 @@ use tokio::{
     runtime::Builder,
     sync::oneshot,
 };
+use tracing::Instrument as _;
 
 use crate::throttle::{Throttle, Throttled};
 
 /// Read buffer size.
 pub(crate) const BUFFER: usize = 256 * 1024;
 
-/// Copies between QEMU and the other node on a new thread, which ends if this future is dropped. `socket` returns the TCP
-/// connection below `other`. Only what QEMU sends is throttled.
+/// Runs `work` on a new thread, which ends if this future is dropped. The tasks that `work` spawns end with it.
+pub(crate) async fn isolate<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> io::Result<T> {
+    let (work, (mut sender, ended)) = (Box::pin(work.in_current_span()), oneshot::channel());
+    thread::Builder::new().name("relay".to_owned()).spawn(move || {
+        let until_dropped = async {
+            tokio::select! {
+                biased;
+                () = sender.closed() => Err(io::ErrorKind::Interrupted.into()),
+                output = work => Ok(output),
+            }
+        };
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let result: io::Result<T> = runtime.and_then(|runtime| runtime.block_on(until_dropped));
+        let _ = sender.send(result);
+    })?;
+    ended.await.map_err(|_| io::Error::other("the thread of the connection has panicked"))?
+}
+
+/// Replaces a socket by a duplicate in the current runtime, because a socket wakes the runtime that has registered it.
+pub(crate) fn adopt(tcp: &mut TcpStream) -> io::Result<()> {
+    *tcp = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
+    Ok(())
+}
+
+/// Copies between QEMU and the other node on a [new thread](isolate). `socket` returns the TCP connection below `other`. Only
+/// what QEMU sends is throttled.
 pub(crate) async fn on_thread<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     mut qemu: UnixStream,
     mut other: S,
     socket: fn(&mut S) -> &mut TcpStream,
     throttle: Throttle,
 ) -> io::Result<()> {
-    let (mut sender, ended) = oneshot::channel();
-    thread::Builder::new().name("relay".to_owned()).spawn(move || {
+    let ended = isolate(async move {
         let relay = async {
-            // A socket wakes the runtime that has registered it, so each is replaced by a duplicate in this one.
             qemu = UnixStream::from_std(qemu.as_fd().try_clone_to_owned()?.into())?;
-            let tcp = socket(&mut other);
-            *tcp = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
+            adopt(socket(&mut other))?;
             let chunk_size = throttle.chunk_size(BUFFER);
             let (from_qemu, to_qemu) = qemu.split();
             let throttled = tokio::io::join(Throttled::new(from_qemu, throttle), to_qemu);
-            tokio::select! {
-                biased;
-                () = sender.closed() => Ok(()),
-                copied = copy(throttled, &mut other, chunk_size) => copied,
-            }
+            copy(throttled, &mut other, chunk_size).await
         };
-        let runtime = Builder::new_current_thread().enable_all().build();
-        let result: io::Result<()> = runtime.and_then(|runtime| runtime.block_on(relay));
+        let result: io::Result<()> = relay.await;
         // The caller closes the connections, so that it reports an error before QEMU can report the consequence.
-        let _ = sender.send((result, qemu, other));
-    })?;
-    ended.await.map_err(|_| io::Error::other("the thread of the connection has panicked"))?.0
+        (result, qemu, other)
+    });
+    ended.await?.0
 }
 
 /// Copies in both directions until both are closed. QEMU closing without a TLS shutdown is not an error.

@@ -1,6 +1,7 @@
 //! Source side of a migration: one driver task per migration runs the state machine.
 
 mod executor;
+mod follower;
 mod pending;
 mod qmp_links;
 pub(crate) mod replica;
@@ -190,7 +191,7 @@ pub(crate) fn start(node: Arc<Node>, preflight: Preflight) -> EventStream {
 
 fn start_on(node: Arc<Node>, preflight: Preflight, channels: Channels) {
     let mut timings = Timings::default();
-    // Preparation includes the shutdown of a container, and the start of the target's QEMU.
+    // Preparation includes the shutdown of a container without local volumes, and the start of the target's QEMU.
     timings.prepare += preflight.shutdown_timeout.unwrap_or_default();
     timings.prepare += quorate_formats::guest::start_timeout::extra_for_file(&preflight.facts.config);
     timings.stall += preflight.zeroing_time;

@@ -234,7 +234,7 @@ async fn incoming(server: TunnelServer, mut stream: TcpStream) -> io::Result<()>
                         .await
                 }
                 Destination::PassFd(_) => Err(rejected()),
-                Destination::Volumes => serve_volumes(server.volumes.clone(), stream).await,
+                Destination::Volumes => relay::isolate(serve_volumes(server.volumes.clone(), stream)).await?,
             }
         }
     }
@@ -248,7 +248,11 @@ async fn connect_qemu(socket: &Path) -> io::Result<UnixStream> {
 }
 
 /// Serves one connection.
-async fn serve_volumes(routes: Routes, stream: server::TlsStream<BufReader<TcpStream>>) -> io::Result<()> {
+async fn serve_volumes(
+    routes: Routes,
+    mut stream: server::TlsStream<BufReader<TcpStream>>,
+) -> io::Result<()> {
+    relay::adopt(stream.get_mut().0.get_mut())?;
     // tonic serves only the kinds of streams that it knows.
     let (served, pipe) = tokio::io::duplex(BUFFER);
     let server = tonic::transport::Server::builder()

@@ -22,9 +22,10 @@ pub const TEMPLATE: &str = "local:vztmpl/counter.tar.gz";
 /// A small distribution: see [`install_system`].
 pub const SYSTEM: &str = "local:vztmpl/system.tar";
 
+/// If the file `/ballast` exists, its shutdown fills that with 6 MiB.
 const INIT: &str = "\
 #!/bin/busybox sh
-trap 'echo $n >/count; echo \"end $n\" >>/journal; exit 0' PWR
+trap '[ ! -e /ballast ] || /bin/busybox dd if=/dev/urandom of=/ballast bs=1M count=6; echo $n >/count; echo \"end $n\" >>/journal; exit 0' PWR
 n=$(/bin/busybox cat /count 2>/dev/null)
 n=${n:-0}
 echo \"start $n\" >>/journal
@@ -50,7 +51,9 @@ pub fn has_lxc() -> bool {
     found
 }
 
-fn busybox() -> Option<PathBuf> {
+/// The host's busybox, if it needs no libraries.
+#[must_use]
+pub fn busybox() -> Option<PathBuf> {
     let paths = ["/bin/busybox", "/usr/bin/busybox"].map(PathBuf::from).into_iter();
     // One that was linked to libraries names its loader near its beginning.
     let is_static = |path: &PathBuf| {

@@ -294,8 +294,15 @@ async fn a_container_whose_migration_breaks_runs_again_where_it_was() {
     let (first, second) = (lab.node(1), lab.node(2));
     create(first, "101", &["--start"]).await;
     counted(first, "101", 3).await;
-    let slow = ["migrate", "101", "hp2", "--restart", "--bwlimit", "150"];
+    let slow = ["migrate", "101", "hp2", "--restart", "--bwlimit", "1500"];
+    // Only what the shutdown writes is sent while the container is stopped.
+    let empty_ballast = async || {
+        pct(first, &["exec", "101", "--", "/bin/busybox", "dd", "if=/dev/null", "of=/ballast", "conv=fsync"])
+            .await;
+        pct(first, &["fstrim", "101"]).await;
+    };
 
+    empty_ballast().await;
     let cancelled = async {
         is_copied(first).await;
         done(first, &["migrate-cancel", "101"]).await;
@@ -305,6 +312,7 @@ async fn a_container_whose_migration_breaks_runs_again_where_it_was() {
     assert!(!image(second, "101").exists(), "the copy is gone");
 
     // Its source's daemon dies: the next one takes it back.
+    empty_ballast().await;
     let killed = async {
         is_copied(first).await;
         first.kill(Some("migrationd")).await.expect("migrationd runs");
@@ -313,6 +321,7 @@ async fn a_container_whose_migration_breaks_runs_again_where_it_was() {
     runs_again(first).await;
 
     // The target loses its power.
+    empty_ballast().await;
     let lost = async {
         is_copied(first).await;
         second.kill(None).await.expect("the node runs");
@@ -324,6 +333,7 @@ async fn a_container_whose_migration_breaks_runs_again_where_it_was() {
     lab.settled(&lab.all()).await;
 
     // The source does: it starts the container when it is back, whatever `onboot` says.
+    empty_ballast().await;
     let lost = async {
         is_copied(first).await;
         first.kill(None).await.expect("the node runs");

@@ -14,23 +14,22 @@ use std::{
     sync::Arc,
 };
 
-use guestd_volumes::{Held, Place, blocking};
+use guestd_volumes::{Held, Place, block::writer::overwrite, blocking};
 use quorate_types::Vmid;
 
 use crate::{
-    Containers,
+    Container, Containers,
     error::Error,
     loop_device::{is_device, open_image},
     stage::{self, Located},
     volumes::{Destination, clear_mount_mark, run, thaw, volume_failed},
-    write_tracker::{BLOCK_BYTES, WriteTracker, ranges},
+    write_tracker::{WriteTracker, ranges},
 };
 
 /// After a pass that has copied no more than this, the container is frozen.
 const SMALL_PASS_BYTES: u64 = 4 << 20;
 /// The ranges that are read and written at a time. A cancel takes effect between two batches.
 const BATCH_RANGES: usize = 16;
-static ZEROES: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
 
 /// The copy of one image.
 struct ImageCopy<'a> {
@@ -45,8 +44,8 @@ struct ImageCopy<'a> {
 }
 
 /// A mounted image whose writes are known.
-struct Tracked {
-    tracker: WriteTracker,
+pub(crate) struct Tracked {
+    pub(crate) tracker: WriteTracker,
     /// A path of the host to its file system.
     mount_point: PathBuf,
 }
@@ -117,20 +116,36 @@ impl Containers {
         let can_track = !image.mount.is_read_only && !is_device(&image.path);
         let Some(container) = self.get(vmid).filter(|_| can_track) else { return Ok(None) };
         let Some(key) = container.key_of(&image.path)? else { return Ok(None) };
-        let directory = stage::volume_directory(&stage::directory(&self.storages.node), &key);
+        Ok(self.track_mount(&container, &key).await.unwrap_or_else(|cause| {
+            warn_untracked(vmid, image, &cause);
+            None
+        }))
+    }
+
+    /// Starts to track the writes to the file system with this key. Returns `None` unless it is on a loop device.
+    pub(crate) async fn track_mount(
+        &self,
+        container: &Container,
+        key: &str,
+    ) -> Result<Option<Tracked>, String> {
+        let directory = stage::volume_directory(&stage::directory(&self.storages.node), key);
         let mut mount_point = PathBuf::from(format!("/proc/{}/root", container.process.pid()));
         mount_point.extend(directory.components().skip(1));
         // Only the mount identifies the device, because others may have the same image.
         let path = mount_point.clone();
-        let started = match blocking(move || fs::metadata(path)).await {
-            Ok(metadata) => WriteTracker::start(metadata.dev()).await,
-            Err(error) => Err(error.to_string()),
-        };
-        let tracker = started.unwrap_or_else(|cause| {
-            warn_untracked(vmid, image, &cause);
-            None
-        });
-        Ok(tracker.map(|tracker| Tracked { tracker, mount_point }))
+        let metadata = blocking(move || fs::metadata(path)).await.map_err(|error| error.to_string())?;
+        Ok(WriteTracker::start(metadata.dev()).await?.map(|tracker| Tracked { tracker, mount_point }))
+    }
+}
+
+impl Tracked {
+    /// Writes the file system's cached data to the image, which is at `place`.
+    pub(crate) async fn flush(&self, vmid: Vmid, place: &Place) -> Result<(), Error> {
+        let arguments = ["--file-system".as_ref(), self.mount_point.as_os_str()];
+        if let Err(cause) = place.watch(run("sync", &arguments)).await? {
+            tracing::warn!(vmid = vmid.get(), cause, "cannot flush a volume before its last pass");
+        }
+        Ok(())
     }
 }
 
@@ -147,15 +162,12 @@ fn warn_untracked(vmid: Vmid, image: &Located, cause: &str) {
 impl ImageCopy<'_> {
     /// Copies the recent changes of a tracked image while the container runs, and returns their size.
     async fn catch_up(&self) -> Result<u64, Error> {
-        let Some(Tracked { tracker, mount_point }) = &self.tracked else { return Ok(0) };
+        let Some(tracked) = &self.tracked else { return Ok(0) };
         // Otherwise the freeze would wait for both write-backs.
         self.sync().await?;
-        let arguments = ["--file-system".as_ref(), mount_point.as_os_str()];
-        if let Err(cause) = self.source.watch(run("sync", &arguments)).await? {
-            tracing::warn!(vmid = self.vmid.get(), cause, "cannot flush a volume before its freeze");
-        }
+        tracked.flush(self.vmid, &self.source).await?;
         // An error recurs in `complete`.
-        let changes = tracker.take().await.unwrap_or_default();
+        let changes = tracked.tracker.take().await.unwrap_or_default();
         self.copy_ranges(&changes).await?;
         Ok(changes.iter().map(|range| range.end - range.start).sum())
     }
@@ -201,7 +213,7 @@ impl ImageCopy<'_> {
 }
 
 /// Returns each range's offset and data. It bypasses the cache wherever the loop device does.
-fn read_ranges(image: &Path, ranges: Vec<Range<u64>>) -> Result<Vec<(u64, Vec<u8>)>, String> {
+pub(crate) fn read_ranges(image: &Path, ranges: Vec<Range<u64>>) -> Result<Vec<(u64, Vec<u8>)>, String> {
     let file = open_image(image, true)?.file;
     let read = |range: Range<u64>| {
         let mut data = vec![0; (range.end - range.start) as usize];
@@ -211,22 +223,8 @@ fn read_ranges(image: &Path, ranges: Vec<Range<u64>>) -> Result<Vec<(u64, Vec<u8
     parts.map_err(|error| format!("cannot read {}: {error}", image.display()))
 }
 
-/// Writes zeroes only over other data, so that a trim in the container does not fill the holes of the copy.
 fn write_parts(file: &File, parts: &[(u64, Vec<u8>)]) -> io::Result<()> {
-    let mut buffer = vec![0; ZEROES.len()];
-    for (start, data) in parts {
-        for (block, offset) in data.chunks(ZEROES.len()).zip((*start..).step_by(ZEROES.len())) {
-            if block == &ZEROES[..block.len()] {
-                let present = &mut buffer[..block.len()];
-                file.read_exact_at(present, offset)?;
-                if *present == *block {
-                    continue;
-                }
-            }
-            file.write_all_at(block, offset)?;
-        }
-    }
-    Ok(())
+    parts.iter().try_for_each(|(offset, data)| overwrite(file, *offset, data))
 }
 
 async fn copy_image(from: &Path, to: &Destination) -> Result<(), String> {
@@ -247,10 +245,11 @@ async fn copy_image(from: &Path, to: &Destination) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::write_tracker::BLOCK_BYTES;
 
     #[test]
     fn zeroes_replace_data_but_fill_no_hole() {
-        let (file, bytes) = (tempfile::tempfile().unwrap(), 64 * ZEROES.len());
+        let (file, bytes) = (tempfile::tempfile().unwrap(), 64 * BLOCK_BYTES as usize);
         file.set_len(bytes as u64).unwrap();
         file.write_all_at(b"old", BLOCK_BYTES + 7).unwrap();
         let mut data = vec![0; bytes];

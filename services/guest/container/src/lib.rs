@@ -18,6 +18,7 @@
 //! | `root_fs.rs` | confined access to a container's files |
 //! | `volumes.rs` | locating, formatting and freezing volumes |
 //! | `image_copy.rs`, `write_tracker.rs` | copying volumes while the container runs; the blocks that it writes meanwhile |
+//! | `follower.rs` | those blocks until the container has stopped, for a migration |
 //! | `host_mount.rs`, `file_systems.rs` | `pct mount`; `pct df` and `pct fstrim` |
 //! | `devices.rs`, `mknod.rs` | devices of the host; creating device nodes for a container |
 //! | `network.rs`, `interfaces.rs` | veth devices on bridges; the interfaces inside a container |
@@ -32,6 +33,7 @@ mod devices;
 mod error;
 mod fenced_mark;
 pub mod file_systems;
+mod follower;
 mod guard;
 pub mod host_mount;
 mod image_copy;
@@ -58,4 +60,5 @@ pub use self::{
     container::{Container, RUN_STATE_FILE},
     containers::{Containers, InitSystems},
     error::Error,
+    follower::Follower,
 };

@@ -66,8 +66,8 @@ struct Trace {
     pipe: File,
     /// The device's directory in sysfs.
     device: PathBuf,
-    /// Its `diskseq`, which changes with its image.
-    attachment: u64,
+    /// Its `diskseq`, which changes with its image. `None` if it may be detached.
+    attachment: Option<u64>,
     /// Its count of changed sectors at the start, plus those in the trace.
     sectors: u64,
     is_changed: Vec<bool>,
@@ -93,6 +93,12 @@ impl WriteTracker {
         let trace = Arc::new(Mutex::new(trace));
         tokio::spawn(keep_reading(Arc::downgrade(&trace)));
         Ok(Some(Self { bytes, trace, _helper: helper }))
+    }
+
+    /// Keeps the trace valid after the device is detached, for a caller that would notice another mount of the image. The
+    /// writes to the device's next image then only add ranges.
+    pub(crate) fn outlast_unmount(&self) {
+        self.trace.lock().attachment = None;
     }
 
     /// The ranges of bytes that have changed since the start or the last call. Once a write may have been missed, every call
@@ -125,7 +131,7 @@ impl Trace {
     fn open(helper: u32, device: PathBuf) -> io::Result<(Self, u64)> {
         let path = format!("/proc/{helper}/cwd/trace_pipe");
         let pipe = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)?;
-        let attachment = sum_of_fields(&device, "diskseq", &[0])?;
+        let attachment = Some(sum_of_fields(&device, "diskseq", &[0])?);
         let sectors = sum_of_fields(&device, "stat", &CHANGED_SECTORS)?;
         let bytes = sum_of_fields(&device, "size", &[0])? * SECTOR_BYTES;
         let is_changed = vec![false; bytes.div_ceil(BLOCK_BYTES) as usize];
@@ -156,7 +162,8 @@ impl Trace {
             self.is_changed.get_mut(blocks).ok_or_else(unexpected)?.fill(true);
             self.sectors += sectors.end - sectors.start;
         }
-        if sum_of_fields(&self.device, "diskseq", &[0])? != self.attachment {
+        if self.attachment.is_some() && Some(sum_of_fields(&self.device, "diskseq", &[0])?) != self.attachment
+        {
             return Err(io::Error::other("the volume was unmounted"));
         }
         if self.sectors < counted {

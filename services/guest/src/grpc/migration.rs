@@ -9,7 +9,7 @@ use quorate_proto::guest::v1::{
 use quorate_types::Vmid;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{ResponseStream, Service, qmp_stream, run_to_completion};
+use super::{ResponseStream, Service, follow_stream, qmp_stream, run_to_completion};
 use crate::{
     guests::Guests,
     ops::migrate::{self, source::release_source},
@@ -112,6 +112,15 @@ impl MigrationSupportService for Service {
         request: Request<Streaming<api::QmpRequest>>,
     ) -> Result<Response<Self::QmpStream>, Status> {
         Ok(Response::new(qmp_stream::open(self.guests.clone(), request.into_inner()).await?))
+    }
+
+    type FollowVolumeStream = ResponseStream<api::FollowVolumeResponse>;
+
+    async fn follow_volume(
+        &self,
+        request: Request<Streaming<api::FollowVolumeRequest>>,
+    ) -> Result<Response<Self::FollowVolumeStream>, Status> {
+        Ok(Response::new(follow_stream::open(self.clone(), request.into_inner()).await?))
     }
 }
 

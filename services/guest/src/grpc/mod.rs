@@ -6,6 +6,7 @@ mod catalog;
 mod console;
 mod container;
 mod content;
+mod follow_stream;
 mod guest;
 mod hold;
 mod jobs;

@@ -129,6 +129,7 @@ impl StorageService for Service {
             |volume, archive| async move { Ok(disk::files::unpack(&self.guests, &volume, archive).await?) };
         let target: VolumeId = first.volume_id.parse().map_err(Error::from)?;
         guestd_replication::guard::check_overwrite(&self.guests, &target).await?;
+        let mode = first.mode;
         let progress =
             Mutex::new(Progress { total: if first.archive { 0 } else { first.file_bytes }, done: 0 });
         let parts = parts.inspect_ok(|part| progress.lock().done = part.offset);
@@ -137,6 +138,6 @@ impl StorageService for Service {
         let mut parts = parts.take_until(Box::pin(shortage));
         let written = self.guests.volumes.write_volume(first, &mut parts, unpack).await;
         let bytes_written = written.map_err(|error| parts.take_result().unwrap_or(error))?;
-        Ok(Response::new(api::WriteVolumeResponse { bytes_written }))
+        Ok(Response::new(api::WriteVolumeResponse { bytes_written, mode }))
     }
 }

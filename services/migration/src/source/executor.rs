@@ -32,15 +32,16 @@ use super::{
     pending::PendingCommands,
     qmp_links::{SourceLink, TargetLink},
     snapshots,
-    volumes::VolumeCopier,
+    volumes::{VolumeCopier, VolumeCopy},
 };
 use crate::{
     Node,
     error::{Error, Result, has_any_reason},
     events::EventPublisher,
-    local::{SLOW_TIMEOUT, WRITE_TIMEOUT},
+    local::{LocalClients, SLOW_TIMEOUT, WRITE_TIMEOUT},
     preflight::Preflight,
     records::{self, StoredRecord},
+    relay,
     throttle::Throttle,
     tls,
     tunnel::{self, TunnelClient},
@@ -82,7 +83,9 @@ struct Shared {
     closed: CancellationToken,
     /// For a container restart: when it was shut down, and its downtime once it runs on the target.
     restart: parking_lot::Mutex<(Option<Instant>, Duration)>,
-    /// Cancelled on rollback, to stop the volume copy or the container shutdown.
+    /// Held while a container is shut down. An abort that overtook that request would leave it stopped.
+    shutting_down: Mutex<()>,
+    /// Cancelled on rollback, to stop the volume copy and to prevent the shutdown of a container.
     cancelled: CancellationToken,
     throttle: Throttle,
     id: String,
@@ -108,6 +111,7 @@ impl Executor {
             paused: record.paused,
             online: record.online,
             throttle: Throttle::new(preflight.as_ref().and_then(|preflight| preflight.plan.speed)),
+            shutting_down: Mutex::default(),
             cancelled: CancellationToken::new(),
             record: Mutex::new(stored),
             writes: TaskTracker::new(),
@@ -141,14 +145,16 @@ impl Executor {
 
     pub(super) fn send(&self) {
         self.spawn(|shared| async move {
-            let sent = shared.send_snapshots(!shared.online && !shared.restarts()).await;
+            let sent = shared.send_snapshots(&shared.node.local, !shared.online && !shared.restarts()).await;
             Input::Copied(sent.map_err(failure(Reason::CopyFailed)))
         });
     }
 
     pub(super) fn copy(&self) {
         self.spawn(|shared| async move {
-            Input::Copied(shared.copy().await.map_err(failure(Reason::CopyFailed)))
+            let copied = relay::isolate(quorate_task::inherit(async move { shared.copy().await })).await;
+            let copied = copied.unwrap_or_else(|error| Err(Error::Internal(error.to_string())));
+            Input::Copied(copied.map_err(failure(Reason::CopyFailed)))
         });
     }
 
@@ -258,7 +264,9 @@ impl Executor {
     }
 
     pub(super) fn abort(&self) {
+        self.shared.cancelled.cancel();
         self.spawn(|shared| async move {
+            drop(shared.shutting_down.lock().await);
             Input::Abort(write_result(shared.node.local.unlock(shared.vmid, &shared.id).await))
         });
     }
@@ -421,10 +429,9 @@ impl Shared {
             )));
         }
         if !self.online {
-            if let Some(timeout) = preflight.shutdown_timeout {
-                // Shut down last, so that earlier failures do not affect the container.
-                let shut_down = self.cancelled.run_until_cancelled(self.shut_down(timeout)).await;
-                shut_down.unwrap_or(Err(Error::RolledBack))?;
+            // Shut down last, so that earlier failures do not affect the container. With disks, the copy does that.
+            if let Some(timeout) = preflight.shutdown_timeout.filter(|_| preflight.plan.disks.is_empty()) {
+                self.shut_down(&self.node.local, timeout).await?;
             }
             return Ok(Ready::default());
         }
@@ -495,21 +502,21 @@ impl Shared {
         Ok(())
     }
 
-    async fn send_snapshots(&self, is_last: bool) -> Result<()> {
+    async fn send_snapshots(&self, local: &LocalClients, is_last: bool) -> Result<()> {
         let Some(preflight) = self.preflight.as_ref().filter(|preflight| preflight.plan.sends_snapshots)
         else {
             return Ok(());
         };
-        let sent = snapshots::send(&self.node, preflight, is_last, (&self.inputs, &self.publisher));
-        self.cancelled.run_until_cancelled(sent).await.unwrap_or(Err(Error::RolledBack))
+        let sent = snapshots::send(local, preflight, is_last, (&self.inputs, &self.publisher));
+        self.until_rollback(sent).await
     }
 
-    /// Copies the files of all disks that no process has open, one after the other.
+    async fn until_rollback(&self, work: impl Future<Output = Result<()>>) -> Result<()> {
+        self.cancelled.run_until_cancelled(work).await.unwrap_or(Err(Error::RolledBack))
+    }
+
+    /// Copies the files of all disks that QEMU does not send, one after the other. A running container is shut down on the way.
     async fn copy(&self) -> Result<()> {
-        if self.restarts() {
-            // What the container has written since the first transfer.
-            self.send_snapshots(true).await?;
-        }
         let mut volumes = self.record.lock().await.record.volumes.clone();
         let facts = self.preflight.as_ref().map_or(&[][..], |preflight| &preflight.facts.volumes);
         for volume in facts {
@@ -522,13 +529,32 @@ impl Shared {
         let tunnel_client = self.tunnel()?;
         let copied = facts.iter().filter(|volume| volumes.contains_key(&volume.volume_id));
         let total = copied.map(|volume| volume.allocated_bytes).sum();
-        let mut copy = VolumeCopier::new(&self.node, tunnel_client, self.inputs.clone(), total);
-        let copied = self.cancelled.run_until_cancelled(copy.copy_all(&volumes)).await;
-        copied.unwrap_or(Err(Error::RolledBack))
+        let (local, reports) = (self.node.own_clients(), (self.inputs.clone(), self.publisher.clone()));
+        let mut copier = VolumeCopier::new(&local, tunnel_client, reports, total);
+        let mut copies = VolumeCopy::all(volumes);
+        if let Some(Preflight { shutdown_timeout: Some(timeout), can_copy_ahead, .. }) = &self.preflight {
+            if *can_copy_ahead {
+                self.until_rollback(copier.copy_ahead(self.vmid, &mut copies)).await?;
+            }
+            // The shutdown has a deadline of its own.
+            copier.report(true).await;
+            self.shut_down(&local, *timeout).await?;
+            // What the container has written since the first transfer.
+            self.send_snapshots(&local, true).await?;
+        }
+        self.until_rollback(copier.complete(copies)).await
     }
 
     /// Shuts a container down. guestd or HA restarts it on its owner when the migration ends.
-    async fn shut_down(&self, timeout: Duration) -> Result<()> {
+    async fn shut_down(&self, local: &LocalClients, timeout: Duration) -> Result<()> {
+        // Without quorum or the migration's lock, it could start on neither node.
+        if local.owner(self.vmid).await?.migration_id != self.id {
+            return Err(Error::LockRemoved);
+        }
+        let _shutting_down = self.shutting_down.lock().await;
+        if self.cancelled.is_cancelled() {
+            return Err(Error::RolledBack);
+        }
         self.publisher.publish(Event::Message("shutting down the container".to_owned()));
         self.restart.lock().0 = Some(Instant::now());
         let request = ShutdownRequest {
@@ -540,7 +566,7 @@ impl Shared {
             ..ShutdownRequest::default()
         };
         let request = quorate_task::on_behalf(deadline(request, timeout + SLOW_TIMEOUT));
-        self.node.local.guests().shutdown(request).await?;
+        local.guests().shutdown(request).await?;
         Ok(())
     }
 }

@@ -8,9 +8,9 @@ use quorate_proto::{
 use tokio::sync::mpsc;
 
 use crate::{
-    Node,
     error::{Error, Result},
     events::EventPublisher,
+    local::LocalClients,
     preflight::Preflight,
     receive::provided_id,
 };
@@ -28,7 +28,7 @@ fn trackers(plan: &Plan) -> Vec<Tracker> {
 
 /// Sends what the target lacks. After the `is_last` transfer, nothing writes to the volumes.
 pub(super) async fn send(
-    node: &Node,
+    local: &LocalClients,
     preflight: &Preflight,
     is_last: bool,
     (inputs, publisher): (&mpsc::Sender<Input>, &EventPublisher),
@@ -50,7 +50,7 @@ pub(super) async fn send(
         }
     }
     // No deadline: the state machine notices a stall.
-    let mut responses = node.local.replicas().send_volumes(request).await?.into_inner();
+    let mut responses = local.replicas().send_volumes(request).await?.into_inner();
     while let Some(response) = responses.message().await? {
         if response.complete {
             return Ok(());

@@ -1,4 +1,7 @@
-//! Offline copy of volumes from the local guestd to the target's, over an encrypted tunnel connection.
+//! Copies volumes from the local guestd to the target's, over an encrypted tunnel connection.
+//!
+//! The images of a container are copied while it runs, followed by passes over the blocks that it has written meanwhile. The last
+//! pass follows its shutdown. A volume whose changes are unknown at any point is copied whole after the shutdown.
 
 use std::{
     collections::BTreeMap,
@@ -10,16 +13,24 @@ use migration_core::Input;
 use quorate_daemon::client::{DaemonChannel, traced};
 use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_proto::{
-    guest::v1::ReadVolumeRequest,
-    migration::v1::{WriteVolumeRequest, migration_peer_service_client::MigrationPeerServiceClient},
+    guest::v1::{FollowVolumeResponse, ReadVolumeRequest, WriteMode},
+    migration::v1::{
+        WriteVolumeRequest, WriteVolumeResponse, migrate_response::Event,
+        migration_peer_service_client::MigrationPeerServiceClient,
+    },
 };
-use tokio::sync::mpsc;
-use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
-use tonic::transport::{Endpoint, Uri};
+use tokio::{sync::mpsc, task::JoinHandle};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{
+    Response, Status,
+    transport::{Endpoint, Uri},
+};
+use tracing::Instrument as _;
 
+use super::follower::{Follower, Obstacle};
 use crate::{
-    Node,
-    error::Result,
+    error::{Error, Result},
+    events::EventPublisher,
     local::LocalClients,
     tunnel::{TunnelClient, VOLUMES},
 };
@@ -30,6 +41,40 @@ const CHUNKS_IN_FLIGHT: usize = 4;
 const CHUNK_MAX: usize = 1 << 20;
 /// Minimum interval between progress reports.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// After a pass that has sent no more than this, the container is shut down.
+const SMALL_PASS_BYTES: u64 = 4 << 20;
+
+/// The copy of one volume.
+pub(super) struct VolumeCopy {
+    from: String,
+    to: String,
+    remainder: Remainder,
+}
+
+/// What the target lacks of a volume.
+enum Remainder {
+    /// Everything, to be written in this mode.
+    Whole(WriteMode),
+    /// The changes since the last pass.
+    Changes(Box<Follower>),
+}
+
+impl VolumeCopy {
+    /// A copy for each source volume and its newly allocated target volume.
+    pub(super) fn all(volumes: BTreeMap<String, String>) -> Vec<Self> {
+        let copy = |(from, to)| Self { from, to, remainder: Remainder::Whole(WriteMode::Unspecified) };
+        volumes.into_iter().map(copy).collect()
+    }
+}
+
+/// One call of `WriteVolume`. Dropping it makes the target reject the volume.
+struct Upload {
+    /// The fields of the first message, until that is sent.
+    first: WriteVolumeRequest,
+    mode: WriteMode,
+    sender: mpsc::Sender<WriteVolumeRequest>,
+    written: JoinHandle<Result<Response<WriteVolumeResponse>, Status>>,
+}
 
 /// Copies volumes and reports progress.
 pub(super) struct VolumeCopier<'a> {
@@ -37,6 +82,7 @@ pub(super) struct VolumeCopier<'a> {
     target: MigrationPeerServiceClient<DaemonChannel>,
     tunnel_client: TunnelClient,
     inputs: mpsc::Sender<Input>,
+    publisher: EventPublisher,
     done: u64,
     total: u64,
     last_report: Option<Instant>,
@@ -45,81 +91,159 @@ pub(super) struct VolumeCopier<'a> {
 impl<'a> VolumeCopier<'a> {
     /// `total` is the estimated size of all volumes in bytes.
     pub(super) fn new(
-        node: &'a Node,
+        local: &'a LocalClients,
         tunnel_client: TunnelClient,
-        inputs: mpsc::Sender<Input>,
+        (inputs, publisher): (mpsc::Sender<Input>, EventPublisher),
         total: u64,
     ) -> Self {
         let target = client(tunnel_client.clone());
-        Self { local: &node.local, target, tunnel_client, inputs, done: 0, total, last_report: None }
+        Self { local, target, tunnel_client, inputs, publisher, done: 0, total, last_report: None }
     }
 
-    /// Copies each source volume to its target volume, sequentially.
-    pub(super) async fn copy_all(&mut self, volumes: &BTreeMap<String, String>) -> Result<()> {
-        for (from, to) in volumes {
-            self.copy_volume(from, to).await?;
+    /// Copies as much as possible while a container runs.
+    pub(super) async fn copy_ahead(&mut self, vmid: u32, copies: &mut [VolumeCopy]) -> Result<()> {
+        for copy in &mut *copies {
+            self.report(true).await;
+            match Follower::start(self.local, vmid, &copy.from).await? {
+                Ok(follower) => {
+                    self.log(format!("copying {} while the container runs", copy.from));
+                    self.copy_whole(copy, WriteMode::Unspecified).await?;
+                    copy.remainder = Remainder::Changes(Box::new(follower));
+                }
+                Err(obstacle) => self.log_obstacle(copy, &obstacle),
+            }
+        }
+        // Each pass must halve the remainder, so a container that writes faster than the copy cannot prolong it.
+        let mut previous = u64::MAX;
+        loop {
+            let before = self.done;
+            for copy in &mut *copies {
+                self.copy_changes(copy, false).await?;
+            }
+            let bytes = self.done - before;
+            if bytes <= SMALL_PASS_BYTES || bytes > previous / 2 {
+                return Ok(());
+            }
+            previous = bytes;
+        }
+    }
+
+    /// Sends what the target lacks of volumes that no longer change, sequentially.
+    pub(super) async fn complete(&mut self, mut copies: Vec<VolumeCopy>) -> Result<()> {
+        for copy in &mut copies {
+            let before = self.done;
+            self.copy_changes(copy, true).await?;
+            match copy.remainder {
+                Remainder::Whole(mode) => self.copy_whole(copy, mode).await?,
+                Remainder::Changes(_) => {
+                    self.log(format!("sent the last {} KiB of {}", (self.done - before) >> 10, copy.from));
+                }
+            }
         }
         Ok(())
     }
 
-    async fn copy_volume(&mut self, from: &str, to: &str) -> Result<()> {
+    /// Makes one pass over a volume that is followed.
+    async fn copy_changes(&mut self, copy: &mut VolumeCopy, is_last: bool) -> Result<()> {
+        let Remainder::Changes(follower) = &mut copy.remainder else { return Ok(()) };
+        self.report(true).await;
+        let mut next = match follower.begin_pass(is_last).await? {
+            Ok(None) => return Ok(()),
+            Ok(first) => first,
+            Err(obstacle) => {
+                self.log_obstacle(copy, &obstacle);
+                copy.remainder = Remainder::Whole(WriteMode::Replace);
+                return Ok(());
+            }
+        };
+        let mut upload = self.upload(&copy.to, WriteMode::Update, false);
+        while let Some(FollowVolumeResponse { file_bytes, offset, data, .. }) = next {
+            let chunk = WriteVolumeRequest { file_bytes, offset, data, ..WriteVolumeRequest::default() };
+            self.send(&mut upload, chunk).await?;
+            next = follower.next_change().await?;
+        }
+        self.finish(upload).await
+    }
+
+    async fn copy_whole(&mut self, VolumeCopy { from, to, .. }: &VolumeCopy, mode: WriteMode) -> Result<()> {
         // Merging a linked clone with its base image takes a while, and is not a stall.
-        let _ = self.inputs.send(self.progress(true)).await;
+        self.report(true).await;
         let has_format =
             |volume: &str, format| volume.parse::<VolumeId>().is_ok_and(|id| id.format() == format);
-        let read = ReadVolumeRequest {
-            volume_id: from.to_owned(),
-            standalone: true,
-            raw: has_format(to, Format::Raw),
-        };
+        let read =
+            ReadVolumeRequest { volume_id: from.clone(), standalone: true, raw: has_format(to, Format::Raw) };
         let mut chunks = self.local.storage().read_volume(read).await?.into_inner();
-        let _ = self.inputs.send(self.progress(false)).await;
-        let (sender, stream) = mpsc::channel(CHUNKS_IN_FLIGHT);
-        let mut target = self.target.clone();
-        let written = async move { target.write_volume(ReceiverStream::new(stream)).await.map(drop) };
-        let written = tokio::spawn(tracing::Instrument::in_current_span(written));
-        let mut first = WriteVolumeRequest {
-            migration_id: self.tunnel_client.id.clone(),
-            volume_id: to.to_owned(),
-            archive: has_format(from, Format::Subvol),
-            ..WriteVolumeRequest::default()
-        };
-        while let Some(chunk) = chunks.next().await {
-            // Dropping the sender without `complete` makes the target reject the volume.
-            let mut chunk = chunk?;
-            let mut offset = chunk.offset;
-            if chunk.data.is_empty() && offset > 0 {
+        self.report(false).await;
+        let mut upload = self.upload(to, mode, has_format(from, Format::Subvol));
+        while let Some(chunk) = chunks.message().await? {
+            if chunk.data.is_empty() && chunk.offset > 0 {
                 // guestd is skipping zeroes, which is not a stall.
                 let _ = self.inputs.try_send(self.progress(true));
                 continue;
             }
-            loop {
-                let data = chunk
-                    .data
-                    .split_to(chunk.data.len().min(self.tunnel_client.throttle.chunk_size(CHUNK_MAX)));
-                let sent = data.len();
-                let request = WriteVolumeRequest {
-                    file_bytes: chunk.file_bytes,
-                    offset,
-                    data,
-                    ..std::mem::take(&mut first)
-                };
-                if sender.send(request).await.is_err() {
-                    // The RPC's result has the cause.
-                    return Ok(written.await??);
-                }
-                offset += sent as u64;
-                self.report_progress(sent);
-                self.tunnel_client.throttle.consume(sent).await;
-                if chunk.data.is_empty() {
-                    break;
-                }
+            let (file_bytes, offset, data) = (chunk.file_bytes, chunk.offset, chunk.data);
+            let chunk = WriteVolumeRequest { file_bytes, offset, data, ..WriteVolumeRequest::default() };
+            self.send(&mut upload, chunk).await?;
+        }
+        self.finish(upload).await
+    }
+
+    fn upload(&mut self, volume: &str, mode: WriteMode, archive: bool) -> Upload {
+        let (sender, stream) = mpsc::channel(CHUNKS_IN_FLIGHT);
+        let mut target = self.target.clone();
+        let written = async move { target.write_volume(ReceiverStream::new(stream)).await };
+        let first = WriteVolumeRequest {
+            migration_id: self.tunnel_client.id.clone(),
+            volume_id: volume.to_owned(),
+            archive,
+            mode: mode.into(),
+            ..WriteVolumeRequest::default()
+        };
+        // The first chunk is reported, which ends an exemption from the stall check.
+        self.last_report = None;
+        Upload { first, mode, sender, written: tokio::spawn(written.in_current_span()) }
+    }
+
+    /// Sends a chunk, in parts that keep to the bandwidth limit.
+    async fn send(&mut self, upload: &mut Upload, chunk: WriteVolumeRequest) -> Result<()> {
+        let WriteVolumeRequest { file_bytes, mut offset, data: mut rest, .. } = chunk;
+        loop {
+            let data = rest.split_to(rest.len().min(self.tunnel_client.throttle.chunk_size(CHUNK_MAX)));
+            let sent = data.len();
+            let request =
+                WriteVolumeRequest { file_bytes, offset, data, ..std::mem::take(&mut upload.first) };
+            if upload.sender.send(request).await.is_err() {
+                // The RPC's result has the cause.
+                (&mut upload.written).await??;
+                return Err(Error::Internal("the target has accepted an incomplete volume".into()));
+            }
+            offset += sent as u64;
+            self.report_sent(sent);
+            self.tunnel_client.throttle.consume(sent).await;
+            if rest.is_empty() {
+                return Ok(());
             }
         }
+    }
+
+    /// Returns once the data is on the target's disk.
+    async fn finish(&self, Upload { first, mode, sender, written }: Upload) -> Result<()> {
         let _ = sender.send(WriteVolumeRequest { complete: true, ..first }).await;
         drop(sender);
-        let _ = self.inputs.send(self.progress(true)).await;
-        Ok(written.await??)
+        self.report(true).await;
+        if written.await??.get_ref().mode() != mode {
+            let cause = "the target's guestd is older than its migrationd; complete its upgrade, and retry";
+            return Err(Error::Internal(cause.into()));
+        }
+        Ok(())
+    }
+
+    fn log(&self, message: String) {
+        self.publisher.publish(Event::Message(message));
+    }
+
+    fn log_obstacle(&self, copy: &VolumeCopy, Obstacle(cause): &Obstacle) {
+        self.log(format!("{} is copied whole after the shutdown: {cause}", copy.from));
     }
 
     /// The bytes copied so far. While a storage is busy (`storing`), a lack of progress is not a stall.
@@ -127,7 +251,12 @@ impl<'a> VolumeCopier<'a> {
         Input::Copying { done: self.done, total: self.total, storing }
     }
 
-    fn report_progress(&mut self, sent: usize) {
+    /// Reports the [progress](Self::progress) at once.
+    pub(super) async fn report(&self, storing: bool) {
+        let _ = self.inputs.send(self.progress(storing)).await;
+    }
+
+    fn report_sent(&mut self, sent: usize) {
         self.done += sent as u64;
         // The total is an estimate: allocated zero blocks are skipped, and files may have grown.
         self.total = self.total.max(self.done);

@@ -12,7 +12,7 @@ use std::{
 };
 
 use nix::fcntl::{FallocateFlags, fallocate};
-use quorate_formats::guest::volume::Access;
+use quorate_formats::guest::volume::{Access, Format};
 use quorate_storage::Image;
 
 use super::{
@@ -66,6 +66,16 @@ impl Batches {
         Ok(())
     }
 
+    /// The server may reorder the requests in flight, so this waits for them first.
+    fn overwrite(&mut self, offset: u64, data: &[u8]) -> Result<(), NbdError> {
+        self.send()?;
+        self.pipeline.await_writes(0)?;
+        match u32::try_from(data.len()) {
+            Ok(length) if data_runs(offset, data).is_empty() => self.pipeline.start_zeroing(offset, length),
+            _ => self.pipeline.start_write(offset, data),
+        }
+    }
+
     fn send(&mut self) -> Result<(), NbdError> {
         if !self.data.is_empty() {
             self.pipeline.start_write(self.offset, &self.data)?;
@@ -91,6 +101,24 @@ impl DiskWriter {
             Output::Export { disk, _server: server }
         };
         Ok(Self { output, stale: 0..if is_zeroed { 0 } else { image.virtual_bytes } })
+    }
+
+    /// Opens a volume of which some parts are to be [overwritten](Self::overwrite). [`Self::write`] is for those that read as zeroes.
+    pub fn reopen(target: Target) -> Result<Self, NbdError> {
+        let Image { path, access, format, .. } = &target.image;
+        if *format != Format::Raw || !matches!(access, Access::File | Access::Device) {
+            return Self::open(Target { is_zeroed: true, ..target });
+        }
+        let file = OpenOptions::new().read(true).write(true).open(path).map_err(failed)?;
+        Ok(Self { output: Output::Device(file), stale: 0..0 })
+    }
+
+    /// Replaces a part that may have data, also from an earlier call.
+    pub fn overwrite(&mut self, offset: u64, data: &[u8]) -> Result<(), NbdError> {
+        match &mut self.output {
+            Output::Device(device) => overwrite(device, offset, data).map_err(failed),
+            Output::Export { disk, .. } => disk.overwrite(offset, data),
+        }
     }
 
     /// Writes at any offset. Ascending offsets are the fastest. A failure may be returned only by a later call.
@@ -140,6 +168,31 @@ fn write_zeroes(device: &File, range: Range<u64>) -> io::Result<()> {
         .try_for_each(|block| device.write_all_at(&ZEROES[..(block.end - block.start) as usize], block.start))
 }
 
+/// Writes to a file or device that has data. Zeroes are written only over other data, so that they fill no hole.
+pub fn overwrite(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
+    let mut end = offset;
+    for (start, run) in data_runs(offset, data) {
+        clear(file, end..start)?;
+        file.write_all_at(run, start)?;
+        end = start + run.len() as u64;
+    }
+    clear(file, end..offset + data.len() as u64)
+}
+
+/// Makes a range of a file or device read as zeroes, without filling a hole.
+pub(crate) fn clear(file: &File, range: Range<u64>) -> io::Result<()> {
+    let mut present = Vec::new();
+    for block in blocks(range) {
+        let zeroes = &ZEROES[..(block.end - block.start) as usize];
+        present.resize(zeroes.len(), 0);
+        file.read_exact_at(&mut present, block.start)?;
+        if present != zeroes {
+            file.write_all_at(zeroes, block.start)?;
+        }
+    }
+    Ok(())
+}
+
 /// Splits a range at the multiples of [`BLOCK`].
 pub(super) fn blocks(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let from = move |start: u64| {
@@ -167,7 +220,6 @@ mod tests {
     use std::{fs, os::unix::fs::MetadataExt as _};
 
     use proptest::prelude::*;
-    use quorate_formats::guest::volume::Format;
 
     use super::*;
 

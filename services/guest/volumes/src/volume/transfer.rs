@@ -21,7 +21,7 @@ use nix::{
     unistd::{Whence, lseek},
 };
 use quorate_formats::guest::{VolumeId, volume::Format};
-use quorate_proto::guest::v1::{ReadVolumeRequest, ReadVolumeResponse, WriteVolumeRequest};
+use quorate_proto::guest::v1::{ReadVolumeRequest, ReadVolumeResponse, WriteMode, WriteVolumeRequest};
 use quorate_storage::Image;
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt as _};
@@ -34,7 +34,7 @@ use crate::{
         nbd::NbdError,
         qemu_nbd::QemuNbd,
         reader::read_all,
-        writer::{DiskWriter, Target, data_runs},
+        writer::{DiskWriter, Target, clear, data_runs, overwrite},
     },
     subvolume,
 };
@@ -79,7 +79,7 @@ impl Volumes {
         Ok(receiver)
     }
 
-    /// Replaces the content of a volume by a stream of chunks. Returns the number of bytes written.
+    /// Replaces or updates the content of a volume by a stream of chunks. Returns the number of bytes written.
     ///
     /// `unpack` fills the volume from a tar archive, for which it has to be formatted and mounted.
     pub async fn write_volume<S, F: Future<Output = Result<(), Status>>>(
@@ -98,6 +98,19 @@ impl Volumes {
         self.check_no_overlays(std::slice::from_ref(&volume)).await?;
         let (sender, incoming) = mpsc::channel(CHANNEL_CAPACITY);
         let invalid = |field, reason: &str| Err(Error::InvalidField { field, reason: reason.to_owned() });
+        let Ok(mode) = WriteMode::try_from(first.mode) else { return invalid("mode", "it is unknown") };
+        if mode != WriteMode::Unspecified && (first.archive || volume.format() != Format::Raw) {
+            return invalid("mode", "it applies only to the blocks of a raw volume");
+        }
+        // A file is replaced by truncating it.
+        if mode == WriteMode::Update || (mode == WriteMode::Replace && !volume.is_file()) {
+            let Image { path, virtual_bytes, .. } = self.map_volume(&volume, None).await?;
+            if size > virtual_bytes {
+                return invalid("file_bytes", "the volume is smaller");
+            }
+            let writer = storage.io(move || rewrite(&path, size, mode, incoming).map_err(Error::file(&path)));
+            return feed(first, parts, sender, writer).await;
+        }
         if first.archive {
             let (input, archive) = io::pipe().map_err(Error::file(volume.name()))?;
             let pumped = storage.io(move || Ok(write_archive(archive, incoming)));
@@ -280,6 +293,24 @@ fn write_parts(path: &Path, size: u64, mut parts: Incoming) -> io::Result<u64> {
     Ok(written)
 }
 
+/// Writes to a raw file or device that already has data.
+fn rewrite(path: &Path, size: u64, mode: WriteMode, mut parts: Incoming) -> io::Result<u64> {
+    let file = quorate_storage::write_cache::bypass(OpenOptions::new().read(true).write(true).open(path)?)?;
+    let clear_gap = |gap| if mode == WriteMode::Replace { clear(&file, gap) } else { Ok(()) };
+    let (mut end, mut written) = (0, 0);
+    while let Some(part) = parts.blocking_recv() {
+        clear_gap(end..part.offset)?;
+        overwrite(&file, part.offset, &part.data)?;
+        end = end.max(part.offset + part.data.len() as u64);
+        written += part.data.len() as u64;
+        if part.complete {
+            clear_gap(end..size)?;
+        }
+    }
+    file.sync_all()?;
+    Ok(written)
+}
+
 fn write_disk(target: Target, mut parts: Incoming) -> Result<u64, NbdError> {
     let (mut disk, mut written) = (DiskWriter::open(target)?, 0);
     while let Some(part) = parts.blocking_recv() {
@@ -348,6 +379,26 @@ mod tests {
         assert!(written < 1 << 20, "{written} bytes for 5000 of data");
         assert_eq!(std::fs::read(&from).unwrap(), std::fs::read(&to).unwrap());
         assert!(std::fs::metadata(&to).unwrap().blocks() * 512 < 1 << 20, "the holes are holes");
+    }
+
+    #[test]
+    fn an_update_keeps_the_data_between_its_chunks_and_a_replacement_does_not() {
+        const BYTES: usize = 1 << 20;
+        for (mode, between) in [(WriteMode::Update, 9), (WriteMode::Replace, 0)] {
+            let device = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&device, vec![9; BYTES]).unwrap();
+            let (mut expected, (sender, incoming)) = (vec![between; BYTES], mpsc::channel(CHANNEL_CAPACITY));
+            for (offset, data) in [(70_000, vec![1; 5000]), (300_000, vec![0; 200_000])] {
+                expected[offset..offset + data.len()].copy_from_slice(&data);
+                let part = ReadVolumeResponse { file_bytes: 0, offset: offset as u64, data: data.into() };
+                sender.try_send(request(&part)).unwrap();
+            }
+            sender.try_send(WriteVolumeRequest { complete: true, ..WriteVolumeRequest::default() }).unwrap();
+            drop(sender);
+
+            assert_eq!(rewrite(device.path(), BYTES as u64, mode, incoming).unwrap(), 205_000);
+            assert!(std::fs::read(&device).unwrap() == expected, "{mode:?}");
+        }
     }
 
     #[tokio::test]
