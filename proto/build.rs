@@ -52,6 +52,7 @@ const FILES: &[&str] = &[
     "quorate/cluster/v1/certificate.proto",
     "quorate/cluster/v1/acme.proto",
     "quorate/guest/v1/hold.proto",
+    "quorate/guest/v1/pull.proto",
     "quorate/cluster/v1/notification.proto",
     "quorate/guest/v1/replication.proto",
 ];

@@ -109,7 +109,8 @@ async fn cancel(client: &Client, vmid: u32) -> Result<(), Error> {
     Ok(())
 }
 
-fn tell(progress: &TaskProgress, told: &mut u64, out: &mut Output<'_>) -> Result<(), Error> {
+/// Prints the progress, as text only if it has advanced by a step since the percentage in `told`.
+pub(crate) fn tell(progress: &TaskProgress, told: &mut u64, out: &mut Output<'_>) -> Result<(), Error> {
     let TaskProgress { done_bytes, total_bytes, data_bytes } = *progress;
     let percent = done_bytes.saturating_mul(100).checked_div(total_bytes).unwrap_or(0);
     if percent < *told + STEP && !out.is_json() {

@@ -1,7 +1,7 @@
 //! `vzdump` and `qmrestore`: archives of virtual machines.
 
 mod dump;
-mod follow;
+pub(crate) mod follow;
 mod options;
 mod restore;
 mod stream;

@@ -33,6 +33,7 @@ mod notices;
 mod notification;
 mod procedure;
 mod programs;
+mod pull;
 mod qdevice;
 mod readdress;
 mod rebalance;
@@ -106,6 +107,7 @@ pub(crate) enum Command {
     Readdress(readdress::Args),
     Recover(recover::Args),
     Evacuate(evacuate::Args),
+    Pull(pull::Args),
     Shutdown(shutdown::Args),
     Explain(explain::Args),
     Capacity(capacity::Args),

@@ -3,8 +3,8 @@
 use super::{
     Cli, Command, add, adopt, apiver, capacity, cfg, completion, create, delnode, doctor, evacuate, expected,
     explain, floating_address, groups, guests, health, help, keygen, link, log, maintenance, man, netcheck,
-    nodes, notification, procedure, qdevice, readdress, rebalance, recover, rename, rolling_update, separate,
-    shutdown, status, token, updatecerts, user, web,
+    nodes, notification, procedure, pull, qdevice, readdress, rebalance, recover, rename, rolling_update,
+    separate, shutdown, status, token, updatecerts, user, web,
 };
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
 
@@ -36,6 +36,7 @@ impl Program for Cli {
             Command::User(action) => action.may_change(),
             Command::Recover(args) => !args.dry_run,
             Command::Evacuate(args) => !args.dry_run,
+            Command::Pull(args) => !args.check,
             Command::Shutdown(args) => !args.dry_run,
             Command::Maintenance(action) => action.may_change(),
             Command::Rebalance(args) => args.apply || args.cancel,
@@ -77,6 +78,7 @@ impl Program for Cli {
             Command::Readdress(args) => readdress::run(args, client, out).await,
             Command::Recover(args) => recover::run(args, client, out).await,
             Command::Evacuate(args) => evacuate::run(args, client, out).await,
+            Command::Pull(args) => pull::run(args, client, out).await,
             Command::Shutdown(args) => shutdown::run(args, client, out).await,
             Command::Explain(args) => explain::run(&args, client, out).await,
             Command::Capacity(args) => capacity::run(args, client, out).await,

@@ -17,6 +17,7 @@ mod migration;
 mod multicast;
 mod nbd;
 mod placement;
+mod pull;
 mod qemu;
 mod reads;
 mod recovery;
@@ -208,6 +209,15 @@ enum What {
         #[arg(long, default_value_t = 2048)]
         data: u64,
     },
+    /// A VM is pulled from hp2 to hp1, which are two clusters: its first copy beside `ssh`, its downtime beside an offline copy.
+    Pull {
+        /// How often each is measured.
+        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+        rounds: u8,
+        /// Data on the disk, in MiB.
+        #[arg(long, default_value_t = 2048)]
+        data: u64,
+    },
     /// A synchronously replicated disk beside an unreplicated one and a QEMU graph built by hand; its first copy beside a migration;
     /// the comparison after a crash beside reading both disks.
     Replication {
@@ -289,6 +299,7 @@ async fn main() -> anyhow::Result<()> {
         }
         What::Drain { guests, memory } => migration::drain::run(&playground()?, guests, memory).await,
         What::Disks { rounds, data } => disks::run(&playground()?, rounds, data).await,
+        What::Pull { rounds, data } => pull::run(&playground()?, rounds.into(), data).await,
         What::Replication { rounds, data, second_disk } => {
             replication::run(&playground()?, rounds, data, second_disk.as_deref()).await
         }

@@ -3,4 +3,5 @@
 pub mod host;
 pub mod receivers;
 pub mod skip;
+pub mod sshd;
 pub mod wait;

@@ -60,6 +60,7 @@ use quorate_proto::{
         content_service_server::ContentServiceServer, guest_service_server::GuestServiceServer,
         hold_service_server::HoldServiceServer,
         migration_support_service_server::MigrationSupportServiceServer,
+        pull_service_server::PullServiceServer,
         replica_migration_service_server::ReplicaMigrationServiceServer,
         replication_job_service_server::ReplicationJobServiceServer,
         scheduled_replica_service_server::ScheduledReplicaServiceServer,
@@ -84,7 +85,7 @@ use crate::{
 pub use guestd_registry::NAME;
 
 /// Its services, by their full names.
-const SERVICES: [&str; 18] = [
+const SERVICES: [&str; 19] = [
     "quorate.system.v1.SystemService",
     "quorate.usage.v1.UsageService",
     "quorate.guest.v1.ArchiveService",
@@ -97,6 +98,7 @@ const SERVICES: [&str; 18] = [
     "quorate.guest.v1.GuestService",
     "quorate.guest.v1.HoldService",
     "quorate.guest.v1.MigrationSupportService",
+    "quorate.guest.v1.PullService",
     "quorate.guest.v1.ReplicationJobService",
     "quorate.guest.v1.ReplicaMigrationService",
     "quorate.guest.v1.ScheduledReplicaService",
@@ -127,6 +129,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let (recorder, methods) = (&guests.recorder, Arc::new(LongMethods(guests.clone())));
     let service = grpc::Service { guests: guests.clone(), shutdown: ended.clone() };
     let replication = guestd_replication::Service(guests.replication.clone());
+    let pulls = guestd_pull::Pulls::new(guests.registry.clone(), guests.clone(), daemon.shutdown.clone());
     let system = quorate_system::System::new(&daemon.root, daemon.node.name.as_str());
     let checks = findings::Checks::new(guests.clone(), system.clone());
     let server = server
@@ -147,10 +150,11 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         .service(ReplicaMigrationServiceServer::new(replication.clone()))
         .service(ScheduledReplicaServiceServer::new(replication))
         .service(SystemServiceServer::new(system))
+        .service(PullServiceServer::new(guestd_pull::Service(pulls.clone())))
         .service(HoldServiceServer::new(service))
         .service(UsageServiceServer::new(guestd_usage::Service::new(monitor.clone(), ended.clone())))
         .bind(&daemon.socket())?;
-    // No task of guestd is resumable.
+    // No task of guestd is resumable. An interrupted pull continues as a new task.
     drop(recorder.recover());
     tools::reattach_all(&guests).await;
     quorate_storage::tracking::enable(tools::directory(&guests));
@@ -178,6 +182,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         tokio::spawn(ops::disk::live_copy::lift_eventually(guests.clone(), vm));
     }
     tasks.spawn("operations", recovery::run(guests.clone(), ended.clone()));
+    tokio::spawn(pulls.resume());
     tasks.spawn("jobs", jobs::run(guests.clone(), daemon.shutdown.clone(), ended.clone()));
     tasks.spawn("replication", guestd_replication::run(guests.replication.clone(), ended.clone()));
     tasks.spawn("host", from_boot_to_shutdown(daemon, guests, health, ended));

@@ -101,7 +101,7 @@ Admin VMAdmin:
     guest.ReplicationJob SetReplicationJob DeleteReplicationJob RunReplicationJob VerifyReplica
 Admin Auditor DatastoreAdmin DatastoreUser:
     guest.Storage ListVolumes GetVolume
-    guest.Content ListContent GetContent
+    guest.Content ListContent GetContent GetImportMetadata
     guest.Backup ListArchives
     guest.Archive PlanPrune
     guest.Container ListTemplates
@@ -172,6 +172,7 @@ nobody:
     cluster.SshKey UpdateSshKeys
     cluster.FloatingAddress CheckFloatingAddress
     cluster.Network ExtendLease
+    guest.Pull PullGuests UndoPull CheckPull ReadPullConfig
     guest.Hold HoldGuests ShutDownHeldGuests ReleaseGuests
     cluster.Update GetUpdateReadiness WritePackage ReadPackage
     cluster.Restore PlanRestore ApplyRestore ActivateImport
@@ -194,7 +195,7 @@ nobody:
     guest.Archive DumpGuest RestoreStream
     guest.Container Attach MountContainer UnmountContainer ListFileSystems TrimFileSystems CheckFileSystem
     guest.MigrationSupport GetHost BeginMigration EndMigration StartIncoming StopIncoming Commit GetOwner Resume
-    guest.MigrationSupport ReleaseSource Qmp
+    guest.MigrationSupport ReleaseSource Qmp FollowVolume
     guest.Storage FreeVolume ReadVolume WriteVolume
     guest.StorageConfig AddStorage
     ha.Mover Evacuate

@@ -6,6 +6,7 @@
 
 pub mod backup;
 pub mod config_replica;
+pub mod config_merge;
 pub mod config_store;
 pub mod corosync_conf;
 pub mod cpg;
@@ -17,12 +18,15 @@ pub mod knet_aead;
 pub mod knet_crypto;
 pub mod knet_links;
 pub mod knet_packet;
+pub mod ovf;
+pub mod pull_frames;
 pub mod seeds;
 pub mod services;
 pub mod stack;
 pub mod sync;
 pub mod totem;
 pub mod totempg;
+pub mod vmware;
 pub mod votequorum;
 
 // The sources of quorate-pki that need no TLS stack.
@@ -37,7 +41,7 @@ pub mod token;
 pub type Check = fn(&[u8]);
 
 /// All targets by name.
-pub const TARGETS: [(&str, Check); 17] = [
+pub const TARGETS: [(&str, Check); 21] = [
     ("totem", totem::check),
     ("totempg", totempg::check),
     ("sync", sync::check),
@@ -55,6 +59,10 @@ pub const TARGETS: [(&str, Check); 17] = [
     ("corosync_conf", corosync_conf::check),
     ("join_token", join_token::check),
     ("backup", backup::check),
+    ("config_merge", config_merge::check),
+    ("ovf", ovf::check),
+    ("pull_frames", pull_frames::check),
+    ("vmware", vmware::check),
 ];
 
 // `token.rs` calls `quorate_daemon::clock`. The rest of that crate would add gRPC to the instrumented build.

@@ -75,8 +75,16 @@ pub fn all() -> BTreeMap<&'static str, Vec<Vec<u8>>> {
         b"AB:CD:EF:01:23:45:67:89:AB:CD:EF:01:23:45:67:89:AB:CD:EF:01:23:45:67:89:AB:CD:EF:01:23:45:67:89"
             .to_vec(),
     );
+    put("pull_frames", b"\0\0\0\0\0\x48\0\0S\0\0\0\x02D\0\0\0\x01Z\0\0\0\x02".to_vec());
+    put("config_merge", crate::config_merge::seed());
+    for seed in crate::ovf::seeds() {
+        put("ovf", seed);
+    }
     for seed in crate::backup::seeds() {
         put("backup", seed);
+    }
+    for seed in crate::vmware::seeds() {
+        put("vmware", seed);
     }
     for seed in store_messages() {
         put("config_store", seed);

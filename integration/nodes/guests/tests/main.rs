@@ -1,5 +1,6 @@
 //! The integration tests of `guest-tests`, linked into one executable.
 
+mod appliances;
 mod backup;
 mod backup_jobs;
 mod catalog;
@@ -9,6 +10,7 @@ mod commands;
 mod config_store;
 mod consoles;
 mod container_features;
+mod container_migration;
 mod containers;
 mod data_safety;
 mod dead_node;
@@ -48,6 +50,7 @@ mod ownership;
 mod placement;
 mod power;
 mod provisioning;
+mod pull;
 mod pvesm;
 mod pvesr;
 mod rbd;

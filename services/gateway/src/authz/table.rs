@@ -210,6 +210,7 @@ fn membership(table: &mut Table) {
     service(table, "quorate.cluster.v1.PowerService")
         .add("SetNodePower", node(Manage, &[SysPowerMgmt]))
         .add("ShutDownCluster CancelClusterShutdown", cluster_all(Manage, &[SysPowerMgmt, VmPowerMgmt]));
+    service(table, "quorate.guest.v1.PullService").add("PullGuests UndoPull CheckPull ReadPullConfig", only(Root));
     service(table, "quorate.guest.v1.HoldService")
         .add("HoldGuests ShutDownHeldGuests ReleaseGuests", only(NodeCertificate));
     service(table, "quorate.cluster.v1.NodeOptionsService")
@@ -405,7 +406,7 @@ fn guest_services(table: &mut Table) {
         .add("ListInterfaces", audit_guest());
     service(table, "quorate.guest.v1.MigrationSupportService")
         .add("GetHost BeginMigration EndMigration StartIncoming StopIncoming", only(Local))
-        .add("Commit GetOwner Resume ReleaseSource Qmp", only(Local));
+        .add("Commit GetOwner Resume ReleaseSource Qmp FollowVolume", only(Local));
     service(table, "quorate.system.v1.SystemService")
         .add("ListServices ListDisks GetSmart GetTime GetDns GetHosts", audit_node())
         .add("SetTimeZone", node(Manage, &[SysModify]))
@@ -474,6 +475,7 @@ fn storages(table: &mut Table) {
     service(table, "quorate.guest.v1.ContentService")
         .add("ListContent", storage(Read, USE_STORAGE).with_filter(VOLUMES, filters::contents))
         .add("GetContent", by_request(Read, VOLUME, volumes::get_content))
+        .add("GetImportMetadata", by_request(Read, VOLUME, volumes::import_metadata))
         .add("UploadContent", by_request(Manage, UPLOAD, volumes::upload).or_root_password())
         // The node reaches networks that the caller may not.
         .add("DownloadContent", by_request(Manage, DOWNLOAD, volumes::download).or_root_password())

@@ -104,6 +104,7 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         | "quorate.guest.v1.CatalogService"
         | "quorate.guest.v1.ContentService"
         | "quorate.guest.v1.HoldService"
+        | "quorate.guest.v1.PullService"
         | "quorate.guest.v1.ReplicaMigrationService"
         | "quorate.guest.v1.ReplicationJobService"
         | "quorate.guest.v1.ScheduledReplicaService"

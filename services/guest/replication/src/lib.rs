@@ -9,6 +9,7 @@
 //! | `jobs/` | the jobs in `replication.cfg`: their changes and their status |
 //! | `sync/` | synchronous replication of VMs |
 //! | `scheduled/` | ZFS snapshots that are sent on a schedule or for a migration |
+//! | `compare.rs` | the hashes of a volume's blocks, for a pull from another host |
 //! | `takeover.rs` | the record in the takeover of a guest whose node is off |
 //! | `store.rs`, `files.rs` | the jobs and records in the config store; this node's state files |
 //! | `peer.rs` | calls and data between the nodes |
@@ -16,6 +17,7 @@
 //! The guest lock comes before a synchronous driver's machine, and that before its export. A scheduled run is the exception: it
 //! waits for the guest lock while it has its turn, and gives up both when the holder of the guest lock claims the turn.
 
+pub mod compare;
 mod error;
 mod files;
 mod jobs;

@@ -211,6 +211,13 @@ impl<'a> Admitted<'a> {
         Ok(())
     }
 
+    /// Like [`Self::delete`], for a placeholder. What other files store about its VMID is meant for the guest to come, and stays.
+    pub(crate) async fn abandon(&self, operation: &Operation, volumes: &[VolumeId]) -> Result<(), Error> {
+        let (access, next) = (self.access(), operation.record().committed(&VmConfig::default(), volumes));
+        self.guests().write(access.write(self, Change::Delete).recording(operation, next)).await?;
+        Ok(())
+    }
+
     /// The digest of the configuration that was just written.
     pub(crate) async fn written_digest(&self) -> String {
         self.guests().written_digest(&self.path(), &self.config.to_string()).await

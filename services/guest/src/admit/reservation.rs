@@ -36,6 +36,8 @@ pub(crate) struct Reservation<'a> {
     rules: Option<Vec<u8>>,
     /// It continues the last guest with this VMID, and keeps that guest's creation time.
     is_continued: bool,
+    /// Further writes of its commit.
+    others: Transaction,
 }
 
 impl<'a> Reservation<'a> {
@@ -81,6 +83,7 @@ impl<'a> Reservation<'a> {
                 pool,
                 rules: None,
                 is_continued: false,
+                others: Transaction::default(),
             }),
             Err(RegistryError::DigestMismatch(_)) => Err(exists(guests.node.clone())),
             Err(RegistryError::ConfigStore(status)) if status.code() == Code::AlreadyExists => {
@@ -95,6 +98,11 @@ impl<'a> Reservation<'a> {
     /// failure leaves none to the next guest with this VMID.
     pub(crate) fn with_rules(self, rules: Option<Vec<u8>>) -> Self {
         Self { rules, ..self }
+    }
+
+    /// Adds writes of other files to the commit.
+    pub(crate) fn with_writes(self, others: Transaction) -> Self {
+        Self { others, ..self }
     }
 
     /// Sets whether the guest is restored from an archive [of its own](crate::ops::backup::retention::is_own), or over
@@ -114,7 +122,8 @@ impl<'a> Reservation<'a> {
 
     /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted. Its other volumes
     /// keep their snapshots, which can be the only copy of data that no archive has.
-    pub(crate) async fn commit(self, config: &VmConfig, replaced: &[VolumeId]) -> Result<(), Error> {
+    pub(crate) async fn commit(mut self, config: &VmConfig, replaced: &[VolumeId]) -> Result<(), Error> {
+        let mut others = std::mem::take(&mut self.others);
         let Self { guests, operation, placeholder, .. } = &self;
         for volume in &operation.record().volumes {
             guests.volumes.check_copy(volume).await?;
@@ -122,7 +131,6 @@ impl<'a> Reservation<'a> {
         // Before the commit, so that no crash leaves the guest without backups.
         self.end_stale_exclusions().await?;
         let access = write_access(guests, self.clearance, guests.lock_guest(self.vmid).await);
-        let mut others = Transaction::default();
         if let Some(rules) = &self.rules {
             firewall::install_rules(guests, self.vmid, rules, &mut others).await?;
         }

@@ -8,6 +8,7 @@
 //! | `clone/`, `snapshot/`, `backup/`, `restore/` | copies of a guest |
 //! | `disk/` | import, move, resize, unlink, rescan and templates |
 //! | `migrate/`, `recover.rs` | both sides of a migration; taking over from an offline node |
+//! | `pull.rs` | the operations that a pull from another host needs |
 //! | `supervisor/`, `status.rs` | watching the guests' processes, and reattaching to them; the state that the API reports |
 //! | `steps/` | the steps with which the engine undoes or completes an operation |
 //! | `console/` | displays, serial ports and sessions in containers |
@@ -24,6 +25,7 @@ pub(crate) mod create;
 pub(crate) mod disk;
 pub(crate) mod migrate;
 pub(crate) mod power;
+mod pull;
 pub(crate) mod recover;
 pub(crate) mod restore;
 mod setup;

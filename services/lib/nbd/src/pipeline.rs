@@ -82,7 +82,8 @@ impl<S: Read + Write> Pipeline<S> {
         Ok(())
     }
 
-    fn await_writes(&mut self, remaining: usize) -> Result<(), NbdError> {
+    /// Waits until no more than `remaining` writes are in flight.
+    pub fn await_writes(&mut self, remaining: usize) -> Result<(), NbdError> {
         while self.writes.len() > remaining {
             let (cookie, reply) = self.nbd.read_any_reply()?;
             let index = self.writes.iter().position(|write| *write == cookie).ok_or(UNEXPECTED_COOKIE)?;

@@ -39,6 +39,8 @@ const TITLES = new Map(
     vzdump: "Back up guest $",
     resize: "Resize a disk of guest $",
     move_volume: "Move a volume of container $",
+    pull: "Pull guest $ from another host",
+    pullundo: "Undo the pull of guest $",
     replverify: "Verify the replica of guest $",
     replpromote: "Promote the replica of guest $",
     startall: "Start all guests",

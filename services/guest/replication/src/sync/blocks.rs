@@ -24,7 +24,7 @@ static ZEROES: [u8; ALIGNMENT] = [0; ALIGNMENT];
 const LOOK_AHEAD: u64 = 1 << 30;
 
 /// A volume, with a buffer for one block.
-pub(super) struct Reader {
+pub(crate) struct Reader {
     source: Source,
     /// The range in which the last query has found only zeroes, or only data.
     extent: (Range<u64>, bool),
@@ -37,14 +37,14 @@ enum Source {
 }
 
 /// The blocks of a range. The last may be shorter.
-pub(super) fn split(range: Range<u64>, block: u64) -> impl Iterator<Item = Range<u64>> {
+pub(crate) fn split(range: Range<u64>, block: u64) -> impl Iterator<Item = Range<u64>> {
     let end = range.end;
     range.step_by(block as usize).map(move |start| start..end.min(start + block))
 }
 
 /// The hash of a comparison. It must be cryptographic, because the guest chooses the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Algorithm {
+pub(crate) enum Algorithm {
     Blake3,
     /// The only one that release 0.2.1 has.
     Sha256,
@@ -57,7 +57,7 @@ impl Algorithm {
     }
 
     /// The hash of a block; empty if it has only zeroes.
-    pub(super) fn hash(self, data: &[u8]) -> Vec<u8> {
+    pub(crate) fn hash(self, data: &[u8]) -> Vec<u8> {
         match self {
             _ if is_zero(data) => Vec::new(),
             Self::Blake3 => blake3::hash(data).as_bytes().to_vec(),
@@ -83,7 +83,7 @@ impl Reader {
     }
 
     /// Reads an image through the server that handles its format.
-    pub(super) fn image(connection: Nbd<UnixStream>) -> Self {
+    pub(crate) fn image(connection: Nbd<UnixStream>) -> Self {
         Self::of(Source::Image(connection))
     }
 
@@ -92,7 +92,7 @@ impl Reader {
     }
 
     /// Reads a block; empty if it is a hole. The end of a file counts as zeroes up to the next sector, as it does for QEMU.
-    pub(super) fn read(&mut self, block: &Range<u64>) -> io::Result<&[u8]> {
+    pub(crate) fn read(&mut self, block: &Range<u64>) -> io::Result<&[u8]> {
         if self.is_hole(block)? {
             return Ok(&[]);
         }

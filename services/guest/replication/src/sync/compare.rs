@@ -37,7 +37,7 @@ use super::{
 use crate::{Error, Replication, Result, error::failed};
 
 /// The unit of a comparison.
-pub(super) const BLOCK: u64 = 1 << 20;
+pub const BLOCK: u64 = 1 << 20;
 /// The bytes that a verification compares at once.
 pub(super) const WINDOW: u64 = 256 * BLOCK;
 /// A repair divides a disk into this many windows, within the two limits. This node waits for the hashes of the first.

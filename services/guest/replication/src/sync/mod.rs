@@ -28,9 +28,9 @@
 
 mod actions;
 mod baseline;
-mod blocks;
+pub(crate) mod blocks;
 pub(crate) mod catch_up;
-mod compare;
+pub(crate) mod compare;
 pub(crate) mod control;
 pub(crate) mod destroyed;
 pub(crate) mod driver;
@@ -52,7 +52,7 @@ mod state_disks;
 pub(crate) mod status;
 mod superseded;
 pub(crate) mod upkeep;
-mod view;
+pub(crate) mod view;
 mod volumes;
 mod witness;
 

@@ -25,7 +25,7 @@ use crate::{Error, Result};
 pub(super) const READERS: usize = 8;
 
 /// An open volume. Dropping it closes the volume.
-pub(super) struct View {
+pub(crate) struct View {
     /// The storage on whose threads it is read.
     pub(super) storage: OnlineStorage,
     pub(super) path: PathBuf,
@@ -39,7 +39,7 @@ pub(super) struct View {
 }
 
 impl View {
-    pub(super) async fn open(registry: &Registry, volume: &VolumeId, snapshot: Option<&str>) -> Result<Self> {
+    pub(crate) async fn open(registry: &Registry, volume: &VolumeId, snapshot: Option<&str>) -> Result<Self> {
         let (storage, image) = match snapshot {
             None => registry.volumes.open_volume(volume).await?,
             Some(name) => (
@@ -70,7 +70,7 @@ impl View {
 
     /// Reads the blocks of a range, and returns the results of `visit` in their order. That gets the index of a block in the range,
     /// its place, and its data, which is empty for a hole. Its first error ends the scan. Blocking.
-    pub(super) fn scan<T: Send>(
+    pub(crate) fn scan<T: Send>(
         &mut self,
         range: Range<u64>,
         block: u64,

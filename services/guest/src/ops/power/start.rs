@@ -215,7 +215,7 @@ pub(crate) async fn check_restart(
 }
 
 /// Like [`check_restart`], without the firewall.
-pub(super) async fn check_plan(
+pub(crate) async fn check_plan(
     guests: &Guests,
     vmid: Vmid,
     kind: GuestKind,

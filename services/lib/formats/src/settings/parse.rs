@@ -87,7 +87,7 @@ pub(super) fn architecture(_: &str, value: &str) -> Result<(), String> {
 pub(super) fn lock(_: &str, value: &str) -> Result<(), String> {
     one_of(
         value,
-        "backup, clone, create, migrate, rollback, snapshot, snapshot-delete, suspending, suspended",
+        "backup, clone, create, migrate, pull, rollback, snapshot, snapshot-delete, suspending, suspended",
     )
 }
 

@@ -245,6 +245,7 @@ reasons! {
         ConsoleInUse = "CONSOLE_IN_USE": "The guest's console is in use.",
         ConsoleMissing = "CONSOLE_MISSING": "The running guest has no such display, serial port or terminal.",
         CopyFailed = "COPY_FAILED": "A disk copy failed.",
+        DescriptorInvalid = "DESCRIPTOR_INVALID": "An OVA, or the description of another hypervisor's VM, is invalid, damaged or unsupported.",
         DigestMismatch = "DIGEST_MISMATCH": "The configuration file changed since it was read.",
         FieldInvalid = "FIELD_INVALID": "A field of the request is invalid.",
         GuestsFailed = "GUESTS_FAILED": "Some guests could not be started or stopped; the task log has the causes.",
@@ -342,6 +343,13 @@ reasons! {
         TargetRuns = "TARGET_RUNS": "The target QEMU was running before the migration committed.",
         TunnelBroken = "TUNNEL_BROKEN": "The connection to the target broke.",
         VolumeForeign = "VOLUME_FOREIGN": "The volume does not belong to the migration.",
+    }
+    "Pulling guests" {
+        PullBlocked = "PULL_BLOCKED": "A guest has an obstacle, or its state rules the pull or its undo out.",
+        PullFailed = "PULL_FAILED": "The pull of at least one guest failed; the message says where each of those is.",
+        PullSourceFailed = "PULL_SOURCE_FAILED": "A command on the source failed, or returned invalid output.",
+        PullSourceUnreachable = "PULL_SOURCE_UNREACHABLE": "ssh cannot reach the source, verify its host key, or log in.",
+        PullUnknown = "PULL_UNKNOWN": "No such guest was pulled from this source.",
     }
     "Replication" {
         ReplicationBusy = "REPLICATION_BUSY": "The replication job is running, or another operation uses its replica; retry.",

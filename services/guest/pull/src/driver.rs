@@ -1,0 +1,211 @@
+//! Runs the steps of one pull as a task, repeats those that fail, and resumes the unfinished pulls after a restart.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use guestd_registry::{Error as GuestError, task::ProgressSink};
+use pull_core::{Fault, Goal, Phase, Run, Step};
+use quorate_daemon::telemetry::chain;
+use quorate_proto::guest::v1::TaskEvent;
+use quorate_task::{ROOT, Spec};
+use quorate_types::{Reason, Vmid};
+use tokio::time::sleep;
+use tonic::{Code, Status};
+
+use crate::{
+    Error, Pulls, Result,
+    record::{self, Stored},
+    source::Shutdown,
+    steps::Executor,
+    transfer::Hashes,
+};
+
+/// The first pause before a step is repeated. It doubles up to the second value.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
+/// An attempt that has lasted this long has made progress, so its failure counts as the first.
+const PROGRESS: Duration = Duration::from_secs(60);
+
+/// The work on one guest.
+pub(crate) struct Job {
+    pub(crate) vmid: Vmid,
+    pub(crate) goal: Goal,
+    /// How an undo stops the guest.
+    pub(crate) shutdown: Option<Shutdown>,
+    /// The hashes of its copies that are known.
+    pub(crate) hashes: Hashes,
+    pub(crate) notes: Vec<String>,
+    pub(crate) send: Arc<dyn Fn(TaskEvent) + Send + Sync>,
+}
+
+impl Job {
+    pub(crate) fn new(vmid: Vmid, goal: Goal) -> Self {
+        Self { vmid, goal, shutdown: None, hashes: Hashes::new(), notes: Vec::new(), send: Arc::new(drop) }
+    }
+}
+
+impl Pulls {
+    /// Completes this node's unfinished pulls.
+    pub async fn resume(self: Arc<Self>) {
+        let records = loop {
+            match record::all(&self.registry).await {
+                Ok(records) => break records,
+                Err(error) if error.fault().is_some() => sleep(Duration::from_secs(1)).await,
+                Err(error) => {
+                    tracing::error!(error = chain(&error), "cannot resume the unfinished pulls");
+                    break Vec::new();
+                }
+            }
+        };
+        let is_due = |Stored { record, .. }: &Stored| {
+            record.node == self.registry.node && Run::new(Goal::Resume, record.phase).step().is_some()
+        };
+        let jobs = records.into_iter().filter(is_due).map(|stored| Job::new(stored.vmid, Goal::Resume));
+        join_all(jobs.map(|job| self.drive(job, ROOT))).await;
+    }
+
+    /// Runs a job as a recorded task once the guest has no other, and returns the guest's downtime.
+    pub(crate) async fn drive(&self, job: Job, user: &str) -> Result<Duration, Status> {
+        let _turn = self.guest_turns.of(job.vmid).lock_owned().await;
+        let kind = if job.goal == Goal::Undo { "pullundo" } else { "pull" };
+        let recorded = self.registry.recorder.begin(Spec::new(kind, job.vmid), user).await;
+        // guestd does not wait for a pull when it stops, because the next one resumes it.
+        let result = match self.shutdown.run_until_cancelled(recorded.scope(Box::pin(self.run(job)))).await {
+            Some(result) => result.map_err(Status::from),
+            None => Err(Status::unavailable("guestd is stopping; the pull continues after its restart")),
+        };
+        recorded.finish(result.as_ref().map(drop)).await;
+        result
+    }
+
+    async fn run(&self, Job { vmid, goal, shutdown, hashes, notes, send }: Job) -> Result<Duration> {
+        let progress = ProgressSink::new(move |event| send(event));
+        let Some(stored) = record::load(&self.registry, vmid).await? else { return Ok(Duration::ZERO) };
+        let (mut run, ssh) = (Run::new(goal, stored.record.phase), stored.record.ssh()?);
+        if run.step().is_none() {
+            return Ok(Duration::ZERO);
+        }
+        let task = self.host.begin(vmid, progress.clone())?;
+        notes.into_iter().for_each(|note| progress.log(note));
+        // One guest at a time has the link, so that no copy prolongs a downtime. A guest that is down does not wait.
+        let link = self.link_turns.of(ssh.host().to_owned());
+        let _link = match (goal, run.phase()) {
+            (Goal::Pull | Goal::Resume, Phase::Copying | Phase::Paused) => {
+                task.cancelled.run_until_cancelled(link.lock()).await
+            }
+            _ => None,
+        };
+        let mut executor = Executor {
+            registry: &self.registry,
+            host: &*self.host,
+            source: stored.record.platform.source(ssh),
+            task: &task,
+            progress: &progress,
+            shutdown: shutdown.unwrap_or(stored.record.shutdown),
+            stored,
+            hashes,
+            down_since: None,
+            downtime: Duration::ZERO,
+        };
+        let mut failures = Vec::new();
+        while let Some(step) = run.step() {
+            let result = executor.persist(&run, step).await;
+            let phase = executor.reload().await?;
+            match result {
+                Ok(()) => run.succeeded(phase),
+                Err(error) => failures.extend(run.failed(phase).then_some(error)),
+            }
+        }
+        let Some(first) = failures.first() else { return Ok(executor.downtime) };
+        let causes = Vec::from_iter(failures.iter().map(|error| chain(error))).join("; then: ");
+        let message = format!("guest {vmid}: {causes}. {}", whereabouts(run.phase()));
+        Err(Error::Rejected { reason: first.classify().1, message })
+    }
+}
+
+impl Executor<'_> {
+    /// Executes a step, and repeats it for as long as the core allows.
+    async fn persist(&mut self, run: &Run, step: Step) -> Result<()> {
+        let (mut since, mut pause, mut last) = (None, PAUSES.0, String::new());
+        loop {
+            let is_cancelled = self.task.cancelled.is_cancelled();
+            if is_cancelled && run.is_cancellable() {
+                return Err(GuestError::Cancelled(self.stored.vmid.get()).into());
+            }
+            let began = Instant::now();
+            let Err(error) = Box::pin(self.execute(step)).await else { return Ok(()) };
+            if began.elapsed() > PROGRESS && matches!(step, Step::Copy | Step::CopyRest) {
+                (since, pause) = (None, PAUSES.0);
+            }
+            let waited = since.get_or_insert_with(Instant::now).elapsed();
+            let may_repeat = error.fault().is_some_and(|fault| waited < run.patience(fault));
+            // A write can take effect although it has failed.
+            if !may_repeat || is_cancelled || self.reload().await? != run.phase() {
+                return Err(error);
+            }
+            if last != chain(&error) {
+                last = chain(&error);
+                self.progress.log(format!("{last}; retrying"));
+            }
+            self.task.cancelled.run_until_cancelled(sleep(pause)).await;
+            pause = PAUSES.1.min(pause * 2);
+        }
+    }
+
+    /// Reads the latest record, and waits for quorum if necessary. Without the stored phase, no step is safe.
+    async fn reload(&mut self) -> Result<Phase> {
+        loop {
+            match record::load(self.registry, self.stored.vmid).await {
+                Ok(Some(stored)) if stored.record.id == self.stored.record.id => {
+                    self.stored = stored;
+                    return Ok(self.stored.record.phase);
+                }
+                Ok(_) => return Ok(Phase::Gone),
+                Err(error) if error.fault().is_some() => sleep(PAUSES.0).await,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl Error {
+    /// The kind of a failure that may end by itself.
+    fn fault(&self) -> Option<Fault> {
+        match self {
+            Self::Unreachable { .. } => Some(Fault::Connection),
+            Self::Source { .. } => Some(Fault::Command),
+            // The operations of guestd return statuses, so the reason decides.
+            Self::Registry(error) => match error.classify() {
+                (_, Reason::StorageUnusable | Reason::StorageNotResponding, _) => Some(Fault::Command),
+                (_, Reason::ImageLocked | Reason::FirewallNotInstalled, _) => Some(Fault::Command),
+                (Code::Unavailable | Code::DeadlineExceeded, ..) => Some(Fault::Connection),
+                (
+                    _,
+                    Reason::NotQuorate
+                    | Reason::OutcomeUnknown
+                    | Reason::Synchronising
+                    | Reason::NotSynchronised,
+                    _,
+                ) => Some(Fault::Connection),
+                _ => None,
+            },
+            Self::Rejected { .. } => None,
+        }
+    }
+}
+
+/// Where the guest is after a failure, and what to do next.
+const fn whereabouts(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Copying | Phase::Paused => {
+            "The source has the guest. Repeat the command to continue, or add '--undo' to delete the copy"
+        }
+        Phase::Switching | Phase::Returning | Phase::Undoing => {
+            "The guest may be stopped on both sides. Repeat the command with '--undo' to give it back to the source"
+        }
+        Phase::Starting | Phase::Done => "The guest belongs to this cluster, and the source cannot start it",
+        Phase::Discarding | Phase::Gone => "The source has the guest",
+    }
+}

@@ -1,0 +1,222 @@
+"""Runs on the source, and sends the blocks of a disk that differ from the receiver's copy. It only reads the disk.
+
+Arguments: the path, the format, the receiver's size, the block size, and 1 if the guest has stopped.
+Standard input has the SHA-256 of each of the receiver's blocks, or 32 zero bytes for a block of zeroes.
+Standard output gets the frames that `pull_core::frame` describes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import hashlib
+import json
+import mmap
+import os
+import socket
+import stat
+import struct
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+
+THREADS = 4
+# The blocks that are read ahead of the one that is being sent.
+WINDOW = 2 * THREADS
+# The most blocks with data in one frame, so that the receiver sees progress.
+RUN_MAX = 64
+NO_HASH = bytes(32)
+RELEASE_SECONDS = 60
+
+# Fills the start of a buffer with that many bytes from an offset.
+Read = Callable[[memoryview, int, int], None]
+# The start and the end of each range that may have data, in ascending order.
+Extents = list[tuple[int, int]]
+
+
+def is_device(path: str) -> bool:
+    return stat.S_ISBLK(os.stat(path).st_mode)
+
+
+def is_mounted(path: str) -> bool:
+    if not is_device(path):
+        return bool(subprocess.check_output(["losetup", "--associated", path]))
+    try:
+        os.close(os.open(path, os.O_RDONLY | os.O_EXCL))
+    except OSError as error:
+        if error.errno == errno.EBUSY:
+            return True
+        raise
+    return False
+
+
+def prepare(path: str, is_final: bool) -> None:
+    """Activates a logical volume. A stopped container's file system can still be mounted, and write."""
+    if path.startswith("/dev/") and path.count("/") == 3 and not os.path.exists(path):
+        subprocess.run(["lvchange", "-ay", "-K", path], check=True, stdout=sys.stderr)
+    deadline = time.monotonic() + RELEASE_SECONDS
+    while is_final and is_mounted(path):
+        if time.monotonic() > deadline:
+            sys.exit(f"{path} is still mounted")
+        time.sleep(0.05)
+
+
+def open_raw(path: str) -> tuple[int, Extents, Read]:
+    # The page cache of a device does not follow the writes of a guest.
+    device = is_device(path)
+    file = os.open(path, os.O_RDONLY | (os.O_DIRECT if device else 0))
+    size = os.lseek(file, 0, os.SEEK_END)
+    extents = [(0, size)] if device else []
+    end = 0
+    while not device and end < size:
+        try:
+            start = os.lseek(file, end, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                break
+            raise
+        end = os.lseek(file, start, os.SEEK_HOLE)
+        extents.append((start, end))
+
+    def read(buffer: memoryview, offset: int, length: int) -> None:
+        if os.preadv(file, [buffer[:length]], offset) != length:
+            raise OSError(f"short read at byte {offset}")
+
+    return size, extents, read
+
+
+def receive(connection: socket.socket, into: memoryview) -> memoryview:
+    done = 0
+    while done < len(into):
+        count = connection.recv_into(into[done:])
+        if not count:
+            raise OSError("qemu-nbd has exited")
+        done += count
+    return into
+
+
+def open_image(path: str, image_format: str) -> tuple[int, Extents, Read]:
+    """Reads through qemu-nbd, which exits with its connection. Source: doc/proto.md of nbd."""
+    image = ["-f", image_format, path]
+    if path.startswith("/"):
+        file = {"filename": path, "cache": {"direct": is_device(path)}}
+        image = ["json:" + json.dumps({"driver": image_format, "force-share": True, "file": file})]
+    listed = json.loads(subprocess.check_output(["qemu-img", "map", "--output=json", *image]))
+    extents = [(one["start"], one["start"] + one["length"]) for one in listed if not one["zero"]]
+    connection, turn = socket.socket(socket.AF_UNIX), threading.Lock()
+    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"{directory}/socket")
+        listener.listen()
+        connection.connect(f"{directory}/socket")
+        launch = 'LISTEN_PID=$$ LISTEN_FDS=1 exec qemu-nbd --read-only "$@" 3<&0 </dev/null >&2'
+        subprocess.Popen(["sh", "-c", launch, "sh", *image], stdin=listener.fileno())
+    receive(connection, memoryview(bytearray(18)))
+    connection.sendall(struct.pack(">I8sII", 3, b"IHAVEOPT", 1, 0))
+    size = struct.unpack(">QH", receive(connection, memoryview(bytearray(10))))[0]
+
+    def read(buffer: memoryview, offset: int, length: int) -> None:
+        with turn:
+            connection.sendall(struct.pack(">IHHQQI", 0x25609513, 0, 0, offset, offset, length))
+            _, code, cookie = struct.unpack(">IIQ", receive(connection, memoryview(bytearray(16))))
+            if code or cookie != offset:
+                connection.close()
+                raise OSError(f"error {code} at byte {offset}")
+            receive(connection, buffer[:length])
+
+    return size, extents, read
+
+
+def blocks_with_data(extents: Extents, block: int, count: int) -> Iterator[int]:
+    following = 0
+    for start, end in extents:
+        last = min(count, -(-end // block))
+        yield from range(max(following, start // block), last)
+        following = max(following, last)
+
+
+class Frames:
+    """Writes frames, and joins those without data."""
+
+    def __init__(self) -> None:
+        self.kind, self.count, self.blocks = b"S", 0, 0
+
+    def add(self, kind: bytes, count: int, data: memoryview | None = None) -> None:
+        if kind != self.kind:
+            self.flush()
+        self.kind, self.count, self.blocks = kind, self.count + count, self.blocks + count
+        if data is not None or self.count >= RUN_MAX:
+            self.flush(data)
+
+    def skip_to(self, index: int) -> None:
+        if index > self.blocks:
+            self.add(b"Z", index - self.blocks)
+
+    def flush(self, data: memoryview | None = None) -> None:
+        if self.count:
+            for part in memoryview(struct.pack(">cI", self.kind, self.count)), data:
+                rest = part
+                while rest:
+                    rest = rest[os.write(1, rest) :]
+        self.count = 0
+
+
+def send(path: str, image_format: str, total: int, block: int, is_final: bool) -> None:
+    count, hashes, zeroes = -(-total // block), sys.stdin.buffer.read(), bytes(block)
+    if len(hashes) != 32 * count:
+        sys.exit("the hashes are incomplete")
+    if path.startswith("/"):
+        prepare(path, is_final)
+    is_raw = path.startswith("/") and image_format == "raw"
+    size, extents, read = open_raw(path) if is_raw else open_image(path, image_format)
+    if size > total:
+        sys.exit(f"{path} has {size} bytes, but its copy only {total}")
+
+    def compare(index: int, buffer: memoryview) -> tuple[int, bytes, memoryview | None]:
+        offset = index * block
+        data, length = buffer[: min(block, total - offset)], max(0, min(block, size - offset))
+        read(data, offset, length)
+        data[length:] = zeroes[: len(data) - length]
+        theirs = hashes[32 * index : 32 * index + 32]
+        if zeroes.startswith(data):
+            return index, b"Z", None
+        if theirs != NO_HASH and theirs == hashlib.sha256(data).digest():
+            return index, b"S", None
+        return index, b"D", data
+
+    frames, buffers = Frames(), [memoryview(mmap.mmap(-1, block)) for _ in range(WINDOW)]
+    pending: deque[Future[tuple[int, bytes, memoryview | None]]] = deque()
+
+    def send_oldest() -> None:
+        index, kind, data = pending.popleft().result()
+        frames.skip_to(index)
+        frames.add(kind, 1, data)
+
+    with ThreadPoolExecutor(THREADS) as threads:
+        for number, index in enumerate(blocks_with_data(extents, block, count)):
+            if len(pending) == WINDOW:
+                send_oldest()
+            pending.append(threads.submit(compare, index, buffers[number % WINDOW]))
+        while pending:
+            send_oldest()
+    frames.skip_to(count)
+    frames.flush()
+
+
+def main() -> None:
+    path, image_format, total, block, is_final = sys.argv[1:]
+    # A larger pipe lets sshd encrypt while the next block is read. 1031 is F_SETPIPE_SZ.
+    with contextlib.suppress(OSError):
+        fcntl.fcntl(1, 1031, 1 << 20)
+    try:
+        send(path, image_format, int(total), int(block), is_final == "1")
+    except (OSError, subprocess.CalledProcessError) as error:
+        sys.exit(f"cannot read {path}: {error}")
+
+
+main()
