@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_formats::syntax::property;
+use quorate_formats::{guest::keys, syntax::property};
 use quorate_proto::guest::v1::{self as api, content_service_client::ContentServiceClient};
 
 use super::{
@@ -92,6 +92,9 @@ pub(super) async fn import(args: ImportArgs, client: &Client, out: &mut Output<'
     let create = given.into_create(MACHINE, args.vmid);
     if !is_dry_run {
         return send_create(create, IMPORT, &client.with_new_deadline(), out).await;
+    }
+    for api::ConfigEntry { key, value } in &create.entries {
+        keys::check(key, value).map_err(|why| Error::invalid(why.to_string()))?;
     }
     let config: BTreeMap<String, String> =
         create.entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
