@@ -90,6 +90,13 @@ pub fn has_autostart(output: &str, id: u32) -> bool {
     entries.any(|(other, action)| other == key && action.eq_ignore_ascii_case("\"powerOn\""))
 }
 
+/// The sentence in the fault that a failed command has printed, or else all of its output.
+#[must_use]
+pub fn fault_message(output: &str) -> &str {
+    let message = output.split_once("msg = \"").and_then(|(_, rest)| rest.rsplit_once('"'));
+    message.map(|(message, _)| message).filter(|message| !message.is_empty()).unwrap_or(output)
+}
+
 /// The values in the lines `name = value,`.
 fn fields<'a>(output: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     output.lines().filter_map(move |line| {
