@@ -80,7 +80,7 @@ pub(super) fn get_content(request: api::GetContentRequest, required: &mut Requir
 }
 
 pub(super) fn import_metadata(request: api::GetImportMetadataRequest, required: &mut Requirements) {
-    read(&request.source, required);
+    inspect(&request.source, required);
 }
 
 pub(super) fn update_content(request: api::UpdateContentRequest, required: &mut Requirements) {

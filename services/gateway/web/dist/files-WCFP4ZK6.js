@@ -1,1 +1,0 @@
-import{a}from"./chunk-43PMEXA7.js";import"./chunk-ZWKVE7KH.js";import"./chunk-IRVIXGK3.js";import"./chunk-VAQTA5K2.js";import"./chunk-VCTLSSG6.js";import"./chunk-6VMDWJJV.js";import"./chunk-XAHSAGGQ.js";import"./chunk-AOAWI4E3.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as FilesDialog};
