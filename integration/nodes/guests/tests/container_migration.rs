@@ -9,7 +9,7 @@ use std::{
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
-    containers::{counted, create, first_process, has_lxc, image, lives, pct, refused},
+    containers::{counted, create, first_process, has_lxc, image, pct, refused},
     done,
 };
 use playground::Node;
@@ -122,6 +122,6 @@ async fn the_target_gets_the_stopped_state_of_images_that_were_copied_while_they
     })
     .await;
     assert!(log.contains("disk-0.raw is copied whole after the shutdown"), "{log}");
-    pct(first, &["shutdown", "101"]).await;
-    assert_eq!(lives(first, "101"), 3);
+    let journal = pct(first, &["exec", "101", "--", "/bin/busybox", "cat", "/journal"]).await;
+    assert_eq!((journal.matches("start").count(), journal.matches("end").count()), (3, 2), "{journal}");
 }

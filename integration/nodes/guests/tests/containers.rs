@@ -337,9 +337,9 @@ async fn a_container_whose_migration_breaks_runs_again_where_it_was() {
     let lost = async {
         is_copied(first).await;
         first.kill(None).await.expect("the node runs");
+        first.start().await.expect("the node starts");
     };
     tokio::join!(guest_tests::run(first, "pct", &slow), lost);
-    first.start().await.expect("the node starts");
     runs_again(first).await;
     pct(first, &["shutdown", "101"]).await;
     assert_eq!(lives(first, "101"), 5);
