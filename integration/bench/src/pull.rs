@@ -23,7 +23,10 @@ const LIMIT: &str = "tc qdisc add dev eth0 root tbf rate 1gbit burst 1mb latency
 pub(crate) async fn run(playground: &Playground, rounds: usize, mebibytes: u64) -> anyhow::Result<()> {
     let (here, source) = (playground.node("hp1")?, playground.node("hp2")?);
     let directory = source.root().as_path().join("sshd");
-    let sshd = Sshd::start(source.command(SERVER), source.address(), &directory).await;
+    // Only the mount namespace of the node's daemons has its /etc/pve.
+    let (mut server, configd) = (source.command("nsenter"), source.pid("configd").context("hp2 is down")?);
+    server.args(["--mount", "--target", &configd.to_string(), SERVER]);
+    let sshd = Sshd::start(server, source.address(), &directory).await;
     execute(source, &format!("qm create 902 --memory 16 --kvm 0 --scsi0 local:{SIZE}")).await?;
     let disk = source.root().as_path().join(DISK);
     let (file, mut data) = (File::options().write(true).open(&disk)?, vec![0; 1 << 20]);

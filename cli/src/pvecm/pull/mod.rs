@@ -159,7 +159,7 @@ async fn pull(
         Ok(response) => response.into_inner(),
         Err(status) => return Ok(Err(status)),
     };
-    printer.broken_since = None;
+    printer.has_begun = true;
     loop {
         match responses.message().await {
             Ok(Some(api::PullGuestsResponse { vmid, event: Some(event), .. })) => {
@@ -195,7 +195,7 @@ struct Printer {
 
 impl Printer {
     fn print(&mut self, vmid: u32, event: TaskEvent, out: &mut Output<'_>) -> Result<(), Error> {
-        self.has_begun = true;
+        self.broken_since = None;
         match event.event {
             Some(Event::Progress(progress)) => {
                 tell(&progress, self.percentages.entry(vmid).or_default(), out)?

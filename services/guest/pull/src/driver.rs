@@ -1,7 +1,7 @@
 //! Runs the steps of one pull as a task, repeats those that fail, and resumes the unfinished pulls after a restart.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use guestd_registry::{Error as GuestError, task::ProgressSink};
 use pull_core::{Fault, Goal, Phase, Run, Step};
 use quorate_daemon::telemetry::chain;
-use quorate_proto::guest::v1::TaskEvent;
+use quorate_proto::guest::v1::{TaskEvent, task_event::Event};
 use quorate_task::{ROOT, Spec};
 use quorate_types::{Reason, Vmid};
 use tokio::time::sleep;
@@ -37,7 +37,27 @@ pub(crate) struct Job {
     /// The hashes of its copies that are known.
     pub(crate) hashes: Hashes,
     pub(crate) notes: Vec<String>,
-    pub(crate) send: Arc<dyn Fn(TaskEvent) + Send + Sync>,
+    pub(crate) send: Arc<Listener>,
+}
+
+type Listener = dyn Fn(TaskEvent) + Send + Sync;
+
+/// The jobs that get each guest's events: the one that runs, and those that wait for it.
+#[derive(Default)]
+pub(crate) struct Listeners(parking_lot::Mutex<Vec<(Vmid, Weak<Listener>)>>);
+
+impl Listeners {
+    fn add(&self, vmid: Vmid, listener: &Arc<Listener>) {
+        let mut all = self.0.lock();
+        all.retain(|(_, other)| other.strong_count() > 0);
+        all.push((vmid, Arc::downgrade(listener)));
+    }
+
+    fn send(&self, vmid: Vmid, event: &TaskEvent) {
+        let all = self.0.lock();
+        let present = all.iter().filter(|(of, _)| *of == vmid).filter_map(|(_, one)| one.upgrade());
+        present.for_each(|listener| listener(event.clone()));
+    }
 }
 
 impl Job {
@@ -68,7 +88,12 @@ impl Pulls {
 
     /// Runs a job as a recorded task once the guest has no other, and returns the guest's downtime.
     pub(crate) async fn drive(&self, job: Job, user: &str) -> Result<Duration, Status> {
-        let _turn = self.guest_turns.of(job.vmid).lock_owned().await;
+        let (turn, _listening) = (self.guest_turns.of(job.vmid), job.send.clone());
+        self.listeners.add(job.vmid, &job.send);
+        if turn.try_lock().is_err() {
+            (job.send)(TaskEvent { event: Some(Event::Message("its pull is in progress".to_owned())) });
+        }
+        let _turn = turn.lock().await;
         let kind = if job.goal == Goal::Undo { "pullundo" } else { "pull" };
         let recorded = self.registry.recorder.begin(Spec::new(kind, job.vmid), user).await;
         // guestd does not wait for a pull when it stops, because the next one resumes it.
@@ -80,8 +105,9 @@ impl Pulls {
         result
     }
 
-    async fn run(&self, Job { vmid, goal, shutdown, hashes, notes, send }: Job) -> Result<Duration> {
-        let progress = ProgressSink::new(move |event| send(event));
+    async fn run(&self, Job { vmid, goal, shutdown, hashes, notes, .. }: Job) -> Result<Duration> {
+        let listeners = self.listeners.clone();
+        let progress = ProgressSink::new(move |event| listeners.send(vmid, &event));
         let Some(stored) = record::load(&self.registry, vmid).await? else { return Ok(Duration::ZERO) };
         let (mut run, ssh) = (Run::new(goal, stored.record.phase), stored.record.ssh()?);
         if run.step().is_none() {

@@ -57,13 +57,15 @@ pub struct Pulls {
     guest_turns: Turns<Vmid>,
     /// By the source's host.
     link_turns: Turns<String>,
+    listeners: Arc<driver::Listeners>,
 }
 
 impl Pulls {
     /// Creates the state. No interrupted pull continues before [`Self::resume`] is called.
     pub fn new(registry: Arc<Registry>, host: Arc<dyn Host>, shutdown: CancellationToken) -> Arc<Self> {
         let (guest_turns, link_turns) = (Turns(Default::default()), Turns(Default::default()));
-        Arc::new(Self { registry, host, shutdown, admission: Mutex::new(()), guest_turns, link_turns })
+        let (admission, listeners) = Default::default();
+        Arc::new(Self { registry, host, shutdown, admission, guest_turns, link_turns, listeners })
     }
 }
 

@@ -173,6 +173,8 @@ pub struct Stream {
 
 impl Stream {
     /// Checks that the output has ended, and that the command has succeeded. After a failed read, this gives the cause.
+    ///
+    /// Success does not prove that the output is complete: a connection can break after the command's exit status has arrived.
     pub fn finish(mut self) -> Result<()> {
         if !matches!(self.stdout.read(&mut [0]), Ok(0)) {
             return Err(self.ssh.failed("a command sent more data than expected"));

@@ -26,6 +26,7 @@ pub(super) fn read(ssh: &Ssh, disk: &Disk, sink: &mut Sink) -> Result<()> {
         ["python3", "-I", "-c", script, &disk.location, disk.format.name(), &total, &block, &is_final];
     let mut stream = ssh.stream(&words, sink.hashes().concat())?;
     let (mut decoder, mut buffer) = (Decoder::new(sink.bytes(), BLOCK), vec![0; BLOCK as usize]);
+    let truncated = || ssh.exited(None, "it was closed before the end of a disk");
     while !decoder.is_complete() {
         let mut header = [0; HEADER_BYTES];
         if stream.read_exact(&mut header).is_err() {
@@ -38,7 +39,7 @@ pub(super) fn read(ssh: &Ssh, disk: &Disk, sink: &mut Sink) -> Result<()> {
             Content::Data => {
                 let data = &mut buffer[..(range.end - range.start) as usize];
                 if stream.read_exact(data).is_err() {
-                    return stream.finish().and(Err(ssh.failed("a block is incomplete")));
+                    return stream.finish().and(Err(truncated()));
                 }
                 sink.write(range.start, data)?;
             }
@@ -46,7 +47,7 @@ pub(super) fn read(ssh: &Ssh, disk: &Disk, sink: &mut Sink) -> Result<()> {
         sink.advance(range.end)?;
     }
     stream.finish()?;
-    if decoder.is_complete() { Ok(()) } else { Err(ssh.failed(format!("{} has ended early", disk.key))) }
+    if decoder.is_complete() { Ok(()) } else { Err(truncated()) }
 }
 
 /// Blocking. The last pass compares the contents, because a write need not change a file's size or time.

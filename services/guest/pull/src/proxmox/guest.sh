@@ -35,8 +35,8 @@ observe_status() {
 }
 
 replace() {
-    cat >"$1.tmp.$$"
-    mv "$1.tmp.$$" "$1"
+    cat >"$1.tmp.pull"
+    mv "$1.tmp.pull" "$1"
 }
 
 restore() {
