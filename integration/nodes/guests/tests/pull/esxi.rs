@@ -308,7 +308,7 @@ async fn long_a_vm_of_esxi_with_an_obstacle_is_rejected_by_name_and_keeps_runnin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute"]
+#[ignore = "takes minutes"]
 async fn long_a_pull_from_esxi_survives_breaks_at_any_point_and_never_runs_the_vm_twice() {
     let Some(mut esxi) = Esxi::up().await else { return };
     for round in 0..24 {
