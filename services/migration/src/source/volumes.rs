@@ -13,9 +13,9 @@ use migration_core::Input;
 use quorate_daemon::client::{DaemonChannel, traced};
 use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_proto::{
-    guest::v1::{FollowVolumeResponse, ReadVolumeRequest, WriteMode},
+    guest::v1::{FollowVolumeResponse, ReadVolumeRequest},
     migration::v1::{
-        WriteVolumeRequest, WriteVolumeResponse, migrate_response::Event,
+        WriteMode, WriteVolumeRequest, WriteVolumeResponse, migrate_response::Event,
         migration_peer_service_client::MigrationPeerServiceClient,
     },
 };

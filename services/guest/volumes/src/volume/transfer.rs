@@ -21,7 +21,10 @@ use nix::{
     unistd::{Whence, lseek},
 };
 use quorate_formats::guest::{VolumeId, volume::Format};
-use quorate_proto::guest::v1::{ReadVolumeRequest, ReadVolumeResponse, WriteMode, WriteVolumeRequest};
+use quorate_proto::{
+    guest::v1::{ReadVolumeRequest, ReadVolumeResponse, WriteVolumeRequest},
+    migration::v1::WriteMode,
+};
 use quorate_storage::Image;
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt as _};
