@@ -4,6 +4,10 @@ use std::fs;
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{containers, counted, create, done, pid, qm_line, run, run_ok, run_refused, setting};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use playground::Node;
 use serde_json::Value;
 
@@ -107,6 +111,41 @@ async fn a_container_comes_back_with_its_owners_links_and_volumes() {
     assert_eq!(containers::sh(node, "102", show).await, "33:34 640 2\nkept\ndetached\n");
 }
 
+async fn is_writing(vault: &Vault) {
+    wait::until("the backup writes", async || match vault.repositories("qemu-100").is_empty() {
+        true => Err("it has no repository".to_owned()),
+        false => Ok(()),
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "limits the rate of a backup"]
+async fn long_a_guest_writes_while_the_server_hangs_and_the_backup_has_the_earlier_data() {
+    if !has_tools() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    let vault = Vault::on_server(node, "restic").await;
+    let server = Pid::from_raw(vault.server.as_ref().unwrap().id().unwrap().cast_signed());
+    create(node, "100", &[]).await;
+    let mut model = Model::attach(node, "raw").await;
+    let earlier = model.0.clone();
+    done(node, &["start", "100"]).await;
+    let strike = async {
+        is_writing(&vault).await;
+        kill(server, Signal::SIGSTOP).unwrap();
+        model.write(node, (0, 16 * MIB), 7).await;
+        counted(node, "100", 3).await;
+        assert_eq!(setting(node, "100", "lock").await, "backup");
+        kill(server, Signal::SIGCONT).unwrap();
+    };
+    tokio::join!(ok(node, "vzdump 100 --storage vault --bwlimit 2000"), strike);
+    assert!(vault.restic("qemu-100", &["dump", "latest", "/scsi0/disk.raw"]).await == earlier);
+    model.back_up(node, &vault, "").await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits until the storage counts as offline"]
 async fn long_a_server_that_dies_fails_the_backup_and_leaves_the_guest_alone() {
@@ -121,14 +160,7 @@ async fn long_a_server_that_dies_fails_the_backup_and_leaves_the_guest_alone() {
     done(node, &["start", "100"]).await;
     let process = pid(node, "100").await;
     let strike = async {
-        wait::until("the backup writes", async || {
-            if vault.repositories("qemu-100").is_empty() {
-                Err("it has no repository".to_owned())
-            } else {
-                Ok(())
-            }
-        })
-        .await;
+        is_writing(&vault).await;
         vault.server.take().unwrap().kill().await.unwrap();
         model.write(node, (0, 16 * MIB), 7).await;
         counted(node, "100", 3).await;
