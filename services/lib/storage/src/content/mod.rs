@@ -204,7 +204,7 @@ mod tests {
         for name in ["a.vma.zst", "a.vma.zst.notes", "a.vma.zst.protected", "a.log"] {
             fs::write(directory.join(name), "text").unwrap();
         }
-        let [backup] = &list(storage.path(), "local", FileType::Backup).unwrap()[..] else {
+        let [backup] = &list(storage.path(), "local", FileType::Backup, |_| true).unwrap()[..] else {
             panic!("one backup")
         };
         assert_eq!((backup.notes.as_str(), backup.is_protected), ("text", true));
