@@ -1,0 +1,138 @@
+"""The three front ends. Each performs an action on hp1, waits for its end, and raises `Failure` if it fails."""
+
+import http.client
+import json
+import re
+import ssl
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
+
+import grpc  # type: ignore[import-untyped]
+from google.protobuf import json_format, message_factory  # type: ignore[import-untyped]
+from nodes import Cluster, run
+from quorate_files import ConfigClient, open_channel  # type: ignore[import-not-found]
+from wait import PATIENCE_SECONDS, until
+
+CHUNK_BYTES = 1 << 20
+BOUNDARY = "quorate-bench-boundary"
+POLL_SECONDS = 0.005
+
+# The type that `run` and `until` raise.
+Failure = AssertionError
+
+
+@dataclass(frozen=True)
+class Call:
+    """A gRPC call, such as `guest.Guest.Start`, and its request in the JSON mapping. `upload` is streamed after it."""
+
+    method: str
+    request: dict[str, Any] = field(default_factory=dict)
+    upload: Path | None = None
+
+
+def call(method: str, **request: object) -> Call:
+    """A call without an upload."""
+    return Call(method, request)
+
+
+def cli(line: str) -> str:
+    """Runs a command without a shell, and returns its output."""
+    return run(*line.split())
+
+
+def shell(script: str) -> str:
+    """Runs shell commands, and returns their output."""
+    return run("sh", "-ec", script)
+
+
+class Grpc:
+    """A gRPC client with an API token, on one TLS connection. `files` uses the node's certificate instead."""
+
+    def __init__(self, cluster: Cluster, token: str) -> None:
+        credentials = cluster.credentials("hp1")
+        self.files = ConfigClient(open_channel(**credentials))
+        trust = grpc.ssl_channel_credentials(Path(credentials["ca"]).read_bytes())
+        self.channel = grpc.secure_channel(credentials["target"], trust, [("grpc.max_receive_message_length", -1)])
+        self.metadata = [("authorization", token)]
+
+    def describe(self, action: Call) -> Any:
+        """The descriptor of a call's method. The first use of a service requests it from the node."""
+        package, service, name = action.method.split(".")
+        return self.files.pool.FindServiceByName(f"quorate.{package}.v1.{service}Service").methods_by_name[name]
+
+    def __call__(self, action: Call) -> list[Any]:
+        """Returns all messages of a stream, or all pages of a list."""
+        method = self.describe(action)
+        kind = message_factory.GetMessageClass(method.input_type)
+        request = json_format.ParseDict(action.request, kind())
+        # On the wire, a single message is a stream of one.
+        invoke = (self.channel.stream_stream if action.upload else self.channel.unary_stream)(
+            f"/{method.containing_service.full_name}/{method.name}",
+            kind.SerializeToString,
+            message_factory.GetMessageClass(method.output_type).FromString,
+        )
+        responses: list[Any] = []
+        while True:
+            try:
+                sent = self._chunks(request, action.upload) if action.upload else request
+                responses += invoke(sent, metadata=self.metadata, timeout=PATIENCE_SECONDS)
+            except grpc.RpcError as error:
+                raise Failure(f"{action.method}: {error.code().name}: {error.details()}") from None
+            if "next_page_token" not in method.output_type.fields_by_name or not responses[-1].next_page_token:
+                return responses
+            request.page_token = responses[-1].next_page_token
+
+    @staticmethod
+    def _chunks(first: Any, path: Path) -> Iterator[Any]:
+        yield first
+        with path.open("rb") as file:
+            while data := file.read(CHUNK_BYTES):
+                yield type(first)(data=data)
+        yield type(first)(complete=True)
+
+
+class Rest:
+    """A REST client with an API token, on one TLS connection per thread."""
+
+    def __init__(self, cluster: Cluster, token: str) -> None:
+        credentials = cluster.credentials("hp1")
+        self.target, self.token = credentials["target"], token
+        self.tls = ssl.create_default_context(cafile=credentials["ca"])
+        self.tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        self.local = threading.local()
+
+    def connect(self) -> None:
+        """Gives this thread a new connection, since the gateway closes an idle one."""
+        self.local.connection = http.client.HTTPSConnection(self.target, context=self.tls, timeout=PATIENCE_SECONDS)
+        self.local.connection.connect()
+
+    def __call__(self, line: str, pause: float = POLL_SECONDS) -> Any:
+        """Sends `METHOD PATH KEY=VALUE.. [@FILE]`, and polls the task that it starts every `pause` seconds."""
+        data = self._send(line)
+        if isinstance(data, str) and (task := re.match("UPID:([^:]+):", data)):
+            status = f"GET /nodes/{task[1]}/tasks/{quote(data)}/status"
+            outcome = until(line, lambda: self._send(status).get("exitstatus"), pause=pause)
+            if not re.match("OK|WARNINGS", outcome):
+                raise Failure(f"{line}: {outcome}")
+        return data
+
+    def _send(self, line: str) -> Any:
+        method, path, *words = line.split()
+        headers, body = {"Authorization": self.token}, []
+        if words and words[-1].startswith("@"):
+            file = Path(words.pop()[1:])
+            head = f'--{BOUNDARY}\r\nContent-Disposition: form-data; name="filename"; filename="{file.name}"\r\n\r\n'
+            body = [head.encode(), file.read_bytes(), f"\r\n--{BOUNDARY}--\r\n".encode()]
+            headers["Content-Type"] = f"multipart/form-data; boundary={BOUNDARY}"
+            headers["Content-Length"] = str(sum(map(len, body)))
+        query = urlencode([word.partition("=")[::2] for word in words])
+        self.local.connection.request(method, f"/api2/json{path}?{query}", body or None, headers)
+        response = self.local.connection.getresponse()
+        content = response.read()
+        if response.status != 200:
+            raise Failure(f"{line}: {response.status} {response.reason} {content.decode()}")
+        return json.loads(content)["data"]

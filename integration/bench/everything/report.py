@@ -1,0 +1,95 @@
+"""Ranks the rows by the time that an admin loses, and flags those that grow faster than their job."""
+
+import re
+from collections import defaultdict
+from dataclasses import dataclass, field
+from statistics import median
+
+from .clients import shell
+from .table import BARE, TOOLS, Row
+from .usage import Sample
+
+FRONT_ENDS = ("cli", "grpc", "rest")
+TITLES = {"cli": "CLI", "grpc": "gRPC", "rest": "REST"}
+# The large cluster has this many times the small one's contents.
+FACTOR = 10
+# Growth is flagged only beyond this factor and this time, below which it is noise.
+TOLERANCE, TOLERANCE_SECONDS = 1.5, 0.005
+
+
+@dataclass
+class Result:
+    """The samples of a row, by front end or `peer`."""
+
+    row: Row
+    small: dict[str, list[Sample]] = field(default_factory=lambda: defaultdict(list))
+    large: dict[str, list[Sample]] = field(default_factory=lambda: defaultdict(list))
+
+    def seconds(self, side: str) -> float:
+        """The median on the large cluster."""
+        return median(sample.seconds for sample in self.large[side])
+
+    def front_ends(self) -> list[str]:
+        """Those that were measured on the large cluster."""
+        return [side for side in FRONT_ENDS if side in self.large]
+
+    def excess_growth(self) -> list[str]:
+        """Describes each front end whose best time has grown more than the job."""
+        found = []
+        for side in self.front_ends():
+            if side in self.small:
+                small, large = (min(sample.seconds for sample in size[side]) for size in (self.small, self.large))
+                if large > small * (FACTOR if self.row.grows else 1) * TOLERANCE + TOLERANCE_SECONDS:
+                    found.append(f"{TITLES[side]} from {_ms(small)} to {_ms(large)} ms")
+        return found
+
+
+def print_report(results: dict[str, Result]) -> None:
+    """Prints the ranking, the flags and the versions of the peers."""
+
+    def floor(result: Result, side: str) -> float:
+        return result.seconds("peer") if "peer" in result.large else results[BARE.name].seconds(side)
+
+    def lost(result: Result) -> float:
+        return max(result.seconds(side) - floor(result, side) for side in result.front_ends())
+
+    ranked = sorted((result for result in results.values() if result.front_ends()), key=lost, reverse=True)
+    print("\nMedians in ms, as small / large cluster. Lost: the slowest front end minus the peer, on the large one.")
+    print("CPU time and peak memory are sums over the daemons of all nodes and their children, on the large one.\n")
+    print("| | lost | CLI | gRPC | REST | peer | its time | CPU | peak MiB (rise) |")
+    print("|---|---:|---:|---:|---:|---|---:|---:|---:|")
+    for result in ranked:
+        ours = [sample for side in result.front_ends() for sample in result.large[side]]
+        cells = [
+            result.row.name + (" (!)" if result.excess_growth() else ""),
+            _ms(lost(result)),
+            *(_times(result, side) for side in FRONT_ENDS),
+            _tools(result.row.peer) if result.row.peer else BARE.name,
+            _times(result, "peer"),
+            _ms(median(sample.cpu_seconds for sample in ours)),
+            f"{max(sample.peak_mib for sample in ours):.0f} (+{max(sample.rise_mib for sample in ours):.0f})",
+        ]
+        print(f"| {' | '.join(cells)} |")
+    print("\n(!) Grows faster than its job, by the best times:")
+    flagged = [f"- {result.row.name}: {', '.join(found)}" for result in ranked if (found := result.excess_growth())]
+    print("\n".join(flagged) or "- nothing")
+    print("\nPeers:")
+    for tool, option in TOOLS.items():
+        print(f"- {tool}: {shell(f'{tool} {option} 2>&1').splitlines()[0]}")
+
+
+def _ms(seconds: float) -> str:
+    return f"{seconds * 1000:.{1 if abs(seconds) < 0.01 else 0}f}"
+
+
+def _times(result: Result, side: str) -> str:
+    if side not in result.large:
+        return ""
+    sizes = (result.small, result.large)
+    return " / ".join(_ms(median(sample.seconds for sample in size[side])) if side in size else "-" for size in sizes)
+
+
+def _tools(script: str) -> str:
+    """The tools in a script, or else its first word."""
+    words = re.split(r"[\s;']+", script)
+    return ", ".join(tool for tool in TOOLS if tool in words) or words[0]
