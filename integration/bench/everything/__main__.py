@@ -25,6 +25,8 @@ from .usage import Meter
 
 USUAL = Size(guests=50, ha_guests=5, snapshots=5, backups=500, users=20, pools=5, rules=50, tasks=200)
 SHORT = Size(guests=3, ha_guests=1, snapshots=1, backups=15, users=1, pools=1, rules=5, tasks=20)
+# A story begins no further round after this time.
+STORY_SECONDS = 5
 
 
 class Bench:
@@ -69,7 +71,7 @@ class Bench:
 
 def main(is_short: bool) -> None:
     """Exits with the failures, if there are any."""
-    size, mib, rounds, parallel = (SHORT, 1, 1, 4) if is_short else (USUAL, 16, 2, 50)
+    size, mib, rounds, parallel = (SHORT, 1, 1, 4) if is_short else (USUAL, 16, 7, 50)
     seed = int(os.environ.get("QUORATE_SEED") or secrets.randbits(32))
     print(f"QUORATE_SEED={seed}; disks, containers and uploads have {mib} MiB of data", flush=True)
     os.chdir(os.environ["QUORATE_ROOT"])
@@ -81,12 +83,18 @@ def main(is_short: bool) -> None:
         world.grow(size.times(FACTOR) if is_large else size)
         filled = time.monotonic()
         # The short run performs each spelling once.
-        sides = ["grpc"] if is_short and not is_large else [*FRONT_ENDS, "peer"] * rounds
+        sides = ["grpc"] if is_short and not is_large else [*FRONT_ENDS, "peer"]
         for story in STORIES:
-            for side in sides:
-                bench.play(story(world), side, is_large)
+            deadline = time.monotonic() + STORY_SECONDS
+            for _ in range(rounds):
+                for side in sides:
+                    bench.play(story(world), side, is_large)
+                if time.monotonic() > deadline:
+                    break
         took = f"filled in {filled - begun:.0f} s, timed in {time.monotonic() - filled:.0f} s"
         print(f"{'large' if is_large else 'small'}: {world.size}; {took}", flush=True)
+    if is_short:
+        print("The short run has one sample of each time, so its flags are mostly noise.")
     print_report(bench.results)
     if failures := bench.failures + burst.compare(world, bench.rest, parallel):
         sys.exit("\n".join(f"FAILED: {failure}" for failure in failures))

@@ -9,6 +9,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from nodes import Cluster, run
+from wait import until
 from waits import SMALL, TEMPLATE
 
 from .clients import Failure, Grpc, call, cli, shell
@@ -112,14 +113,7 @@ class Population:
             self._add_user(f"{self.name()}@pve")
         self._add_archives(range(old.backups, size.backups))
         self._write_rules()
-        missing = size.tasks - self.grpc(call("task.Task.ListTasks"))[0].total
-        idle = guests[size.ha_guests - old.ha_guests :]
-        with ThreadPoolExecutor(4) as threads:
-            list(
-                threads.map(
-                    self.grpc, [call("guest.Guest.Stop", vmid=self.random.choice(idle)) for _ in range(missing)]
-                )
-            )
+        self._add_tasks(guests[size.ha_guests - old.ha_guests :])
         shell("sync -f .")
 
     def _data(self, length: int) -> bytes:
@@ -165,6 +159,17 @@ class Population:
         policy = {"storage": "local", "prune_backups": "keep-last=1", "vmid": self.guests[-1]}
         if "PRUNE_MARK_REMOVE" not in str(self.grpc(call("guest.Archive.PlanPrune", options=policy))[0]):
             raise Failure("the copied archives do not count for their guests, so a prune would have no work")
+
+    def _add_tasks(self, idle: list[int]) -> None:
+        """Stops guests that are stopped already, which is the cheapest task."""
+
+        def missing() -> int:
+            return self.size.tasks - int(self.grpc(call("task.Task.ListTasks"))[0].total)
+
+        stops = [call("guest.Guest.Stop", vmid=idle[number % len(idle)]) for number in range(missing())]
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(self.grpc, stops))
+        until("the tasks to be listed", lambda: missing() <= 0)
 
     def _write_rules(self) -> None:
         line = "IN {action} -source {source} -p {proto} -dport {dport}\n"

@@ -25,7 +25,7 @@ TOOLS |= {"restic": "version", "mke2fs": "-V"}
 
 @dataclass(frozen=True)
 class Row:
-    """One operation, as each front end spells it; `None` if a front end lacks it."""
+    """One operation, as each front end spells it; `None` if a front end lacks it, or denies it to a token."""
 
     name: str
     cli: str | None
@@ -39,11 +39,11 @@ class Row:
     until: tuple[Call, str] | None = None
 
 
-BARE = Row("bare call", "pvesh get /version", call("gateway.Cluster.GetNode"), "GET /version")
+BARE = Row("bare call", "pveum group list", call("access.User.ListGroups"), "GET /access/groups")
 
 
 def bare(_: Population) -> list[Row]:
-    """The floor of all rows without a peer."""
+    """The floor of all rows without a peer: an empty list."""
     return [BARE]
 
 
@@ -68,7 +68,7 @@ def back_up(name: str, vmid: int, storage: str, peer: str) -> Row:
     return Row(
         name,
         f"vzdump {vmid} --storage {storage} --compress zstd",
-        call("guest.Archive.DumpGuest", vmid=vmid, settings=entries(storage=storage, compress="zstd")),
+        call("guest.Backup.Backup", vmid=vmid, storage=storage, compression="COMPRESSION_ZSTD"),
         f"POST {NODE}/vzdump vmid={vmid} storage={storage} compress=zstd",
         peer,
     )
@@ -87,7 +87,7 @@ def snapshots(kind: str, vmid: int, name: str, peers: tuple[str, str, str]) -> l
         Row(
             f"{kind}: {verb}",
             f"{program} {verb} {vmid} {name}",
-            call(f"guest.Guest.{method}", vmid=vmid, name=name),
+            call(f"guest.Guest.{method}", vmid=vmid, name=name, type=CT if kind == "container" else None),
             rest,
             peer,
         )
@@ -105,7 +105,7 @@ def new_vm(world: Population) -> list[Row]:
             f"qm create {vmid} {SMALL} --scsi0 {disk}",
             call("guest.Guest.Create", vmid=vmid, entries=entries(**VM, scsi0=disk)),
             f"POST {NODE}/qemu vmid={vmid} {VM_FORM} scsi0={disk}",
-            "qemu-img create -f qcow2 -o preallocation=metadata peer/new.qcow2 32G; sync peer/new.qcow2",
+            "qemu-img create -f qcow2 peer/new.qcow2 32G; sync peer/new.qcow2",
         ),
         Row(
             "VM: set config",
@@ -452,7 +452,7 @@ def firewall(world: Population) -> list[Row]:
         Row(
             "firewall: compile and load",
             "pve-firewall restart",
-            call("firewall.Firewall.Start"),
+            None,
             None,
             "unshare --net nft -f peer/rules.nft",
             grows=True,
@@ -518,8 +518,8 @@ def overviews(world: Population) -> list[Row]:
 
 
 STORIES: list[Callable[[Population], list[Row]]] = [
-    bare,
     overviews,
+    bare,
     access,
     firewall,
     high_availability,

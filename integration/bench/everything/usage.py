@@ -12,6 +12,7 @@ from pathlib import Path
 # A child that lives for less than this counts with its CPU time, but may be missing from the memory.
 SAMPLE_SECONDS = 0.02
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+PF_FORKNOEXEC = 0x40
 
 
 @dataclass(frozen=True)
@@ -47,7 +48,7 @@ class Meter:
                 new = _pids() - seen
                 seen.update(new)
                 family = self._descendants(new, family)
-                children_mib = max(children_mib, sum(map(_peak_mib, family - old)))
+                children_mib = max(children_mib, sum(map(_peak_mib, filter(_has_own_program, family - old))))
 
         watcher = threading.Thread(target=watch_children)
         watcher.start()
@@ -89,6 +90,12 @@ def _read(pid: int, name: str) -> bytes:
 def _stat(pid: int) -> list[bytes]:
     """The fields after the name."""
     return _read(pid, "stat").rpartition(b")")[2].split()
+
+
+def _has_own_program(pid: int) -> bool:
+    """Until its `exec`, a child reports the memory of its parent."""
+    fields = _stat(pid)
+    return bool(fields) and not int(fields[6]) & PF_FORKNOEXEC
 
 
 def _peak_mib(pid: int) -> float:
