@@ -83,7 +83,7 @@ def main(is_short: bool) -> None:
         world.grow(size.times(FACTOR) if is_large else size)
         filled = time.monotonic()
         # The short run performs each spelling once.
-        sides = ["grpc"] if is_short and not is_large else [*FRONT_ENDS, "peer"]
+        sides = ["grpc", "peer"] if is_short and not is_large else [*FRONT_ENDS, "peer"]
         for story in STORIES:
             deadline = time.monotonic() + STORY_SECONDS
             for _ in range(rounds):

@@ -33,13 +33,17 @@ class Result:
         """Those that were measured on the large cluster."""
         return [side for side in FRONT_ENDS if side in self.large]
 
-    def excess_growth(self) -> list[str]:
-        """Describes each front end whose best time has grown more than the job."""
+    def best(self, side: str) -> tuple[float, float]:
+        """The shortest times on the small and on the large cluster."""
+        return min(sample.seconds for sample in self.small[side]), min(sample.seconds for sample in self.large[side])
+
+    def excess_growth(self, drift: float) -> list[str]:
+        """Describes each front end whose best time has grown more than the job, and than the peers' `drift`."""
         found = []
         for side in self.front_ends():
             if side in self.small:
-                small, large = (min(sample.seconds for sample in size[side]) for size in (self.small, self.large))
-                if large > small * (FACTOR if self.row.grows else 1) * TOLERANCE + TOLERANCE_SECONDS:
+                small, large = self.best(side)
+                if large > small * (FACTOR if self.row.grows else 1) * drift * TOLERANCE + TOLERANCE_SECONDS:
                     found.append(f"{TITLES[side]} from {_ms(small)} to {_ms(large)} ms")
         return found
 
@@ -54,6 +58,9 @@ def print_report(results: dict[str, Result]) -> None:
         return max(result.seconds(side) - floor(result, side) for side in result.front_ends())
 
     ranked = sorted((result for result in results.values() if result.front_ends()), key=lost, reverse=True)
+    # The peers' work is the same on both clusters, so a change in their times comes from other load on the host.
+    controls = [one.best("peer") for one in ranked if not one.row.grows and "peer" in one.small and "peer" in one.large]
+    drift = median(large / small for small, large in controls)
     print("\nMedians in ms, as small / large cluster. Lost: the slowest front end minus the peer, on the large one.")
     print("CPU time and peak memory are sums over the daemons of all nodes and their children, on the large one.\n")
     print("| | lost | CLI | gRPC | REST | peer | its time | CPU | peak MiB (rise) |")
@@ -61,7 +68,7 @@ def print_report(results: dict[str, Result]) -> None:
     for result in ranked:
         ours = [sample for side in result.front_ends() for sample in result.large[side]]
         cells = [
-            result.row.name + (" (!)" if result.excess_growth() else ""),
+            result.row.name + (" (!)" if result.excess_growth(drift) else ""),
             _ms(lost(result)),
             *(_times(result, side) for side in FRONT_ENDS),
             _tools(result.row.peer) if result.row.peer else BARE.name,
@@ -70,8 +77,10 @@ def print_report(results: dict[str, Result]) -> None:
             f"{max(sample.peak_mib for sample in ours):.0f} (+{max(sample.rise_mib for sample in ours):.0f})",
         ]
         print(f"| {' | '.join(cells)} |")
-    print("\n(!) Grows faster than its job, by the best times:")
-    flagged = [f"- {result.row.name}: {', '.join(found)}" for result in ranked if (found := result.excess_growth())]
+    print(f"\n(!) Grows faster than its job, by the best times; the peers took {drift:.2f} times as long as before:")
+    flagged = [
+        f"- {result.row.name}: {', '.join(found)}" for result in ranked if (found := result.excess_growth(drift))
+    ]
     print("\n".join(flagged) or "- nothing")
     print("\nPeers:")
     for tool, option in TOOLS.items():
