@@ -27,7 +27,9 @@ pub(super) async fn raw_content(node: &Node, volume: &str) -> Vec<u8> {
     let (format, copy) =
         (volume.rsplit('.').next().expect("a format"), node.root().as_path().join("content.raw"));
     let mut convert = tokio::process::Command::new("qemu-img");
-    convert.args(["convert", "-U", "-f", format, "-O", "raw"]).arg(path(node, volume)).arg(&copy);
+    // Even with `-U`, qemu-img takes and checks locks, which conflict with those of a QEMU that is changing its block graph.
+    let image = format!("driver={format},file.locking=off,file.filename={}", path(node, volume).display());
+    convert.args(["convert", "--image-opts", &image, "-O", "raw"]).arg(&copy);
     assert!(convert.status().await.expect("qemu-img is there").success(), "{}: {volume}", node.name());
     fs::read(copy).expect("qemu-img has written it")
 }
