@@ -144,9 +144,8 @@ async fn allocate(
     guests.storages.check_content(&disk.storage, kind).await?;
     if disk.format != Format::Subvol {
         let format = guests.storages.format_on(&disk.storage, disk.format).await?;
-        // On a device with 4 KiB sectors, QEMU cannot start with a raw file that ends within one.
-        let bytes = if format == Format::Raw { disk.bytes.next_multiple_of(4096) } else { disk.bytes };
-        return Ok(guests.volumes.allocate_in(&task.operation, &disk.storage, bytes, Some(format)).await?);
+        let allocated = guests.volumes.allocate_in(&task.operation, &disk.storage, disk.bytes, Some(format));
+        return Ok(allocated.await?);
     }
     let vmid = task.operation.vmid();
     let mount = Mount::parse(ROOTFS, &format!("{}:1", disk.storage))?;

@@ -3,6 +3,7 @@
 mod container;
 pub(crate) mod vm;
 
+use guestd_qemu::aio::ALIGNMENT;
 use quorate_formats::{
     guest::{Drive, VmConfig, container::Mount, references},
     syntax::property,
@@ -17,9 +18,6 @@ use crate::{
     guests::Guests,
     ops::kind_of,
 };
-
-/// The largest sector size. With `O_DIRECT`, QEMU rejects a raw image that ends within a sector of the host's disk.
-const ALIGNMENT: u64 = 4096;
 
 /// The parsed line of the disk.
 enum Line {
