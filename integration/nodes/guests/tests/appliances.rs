@@ -151,6 +151,9 @@ async fn a_bad_package_is_rejected_and_leaves_nothing_behind() {
     }
     let other = format!("local:0,import-from={}/private.txt", file(&samples, "backed.ovf"));
     refused(node, &["create", "200", "--sata0", &other], "DESCRIPTOR_INVALID").await;
+    let descriptor = format!("local:0,import-from={}", file(&samples, "vmware.ovf"));
+    let said = qm(node, &["create", "200", "--sata0", &descriptor]).await;
+    assert!(!said.ok && said.err.contains("is not a disk image"), "{said:?}");
     for (name, reason) in [("text.ova", "IMAGE_UNSAFE"), ("cut.ova", "DESCRIPTOR_INVALID")] {
         let error = run_refused(node, "pvesm", &["upload", "local", &file(&samples, name)], reason).await;
         assert!(error.contains(&format!("local:import/{name}")), "{error}");

@@ -201,6 +201,13 @@ async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Sour
     let member = import::split_member(text).map(|(_, member)| member);
     let source = import::outer_source(text).parse::<import::Source>();
     let path = match source.map_err(|why| Error::invalid(OPTION, why.to_string()))? {
+        // A descriptor would pass as a raw image.
+        import::Source::Path(_) | import::Source::Content { .. }
+            if member.is_none() && import::is_package(text) =>
+        {
+            let reason = "an OVA or OVF file is not a disk image; append /DISK, or use 'qm importovf'";
+            return Err(Error::invalid(OPTION, reason));
+        }
         import::Source::Path(path) => path,
         import::Source::Content { storage, file } => guests.storages.file_path(&storage, &file).await?,
         import::Source::Volume(_) if member.is_some() => {
