@@ -25,6 +25,9 @@ use quorate_types::{GuestKind, Vmid};
 pub(crate) use self::volumes::Volume;
 use crate::source::Options;
 
+/// The key that names a VM's cloud-init snippets.
+const CICUSTOM: &str = "cicustom";
+
 /// The files of both clusters.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sides<'a> {
@@ -185,6 +188,8 @@ impl Assessment {
                 .values()
                 .filter_map(|(key, value)| session::check_entry(self.kind, vmid, key, value).err());
             reserved.extend(denied.map(|denied| denied.key));
+            // For a login, it is the gateway that decides who may read a snippet.
+            reserved.extend(config.get(CICUSTOM).map(|_| CICUSTOM.to_owned()));
         } else {
             // The check reports one key at a time.
             let mut rest = VmConfig::default();
@@ -202,6 +207,7 @@ impl Assessment {
         for key in reserved {
             let subject = match key.as_str() {
                 _ if self.is_blocked(&key) => continue,
+                CICUSTOM => "the guest would read snippets of this cluster, which may hold secrets",
                 "unprivileged" => "root in a privileged container is root on this host",
                 _ => "this setting is reserved for root, since it can expose this host",
             };

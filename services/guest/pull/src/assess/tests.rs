@@ -117,6 +117,14 @@ fn access_to_this_host_needs_trust() {
 }
 
 #[test]
+fn a_snippet_of_this_cluster_needs_trust() {
+    let source = [(VM, "cicustom: user=texts:snippets/other.yaml\n")];
+    let here = [(STORAGE_CFG, "dir: texts\n\tpath /srv/texts\n\tcontent snippets\n")];
+    assert_eq!(keys(&assess(&source, &here, &to_local()).obstacles), [CICUSTOM]);
+    assert_eq!(assess(&source, &here, &Options { trust: true, ..to_local() }).obstacles, []);
+}
+
+#[test]
 fn a_guest_does_not_lose_its_firewall() {
     let enabled = [(CLUSTER_FILE, "[OPTIONS]\nenable: 1\n"), ("firewall/100.fw", "[OPTIONS]\nenable: 1\n")];
     let source = [&enabled[..], &[(VM, "net0: virtio=BC:24:11:00:00:01,bridge=vmbr0,firewall=1\n")]].concat();
