@@ -1,0 +1,1 @@
+import{a,b}from"./chunk-3PSCYQCK.js";import"./chunk-HCNMQARZ.js";import"./chunk-FK2IMCNK.js";import"./chunk-6VMDWJJV.js";import"./chunk-XAHSAGGQ.js";import"./chunk-Y44T4JXT.js";import"./chunk-AOAWI4E3.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as BULK,b as BulkActions};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-CMEJPDN6.js";import"./chunk-HCNMQARZ.js";import"./chunk-FK2IMCNK.js";import"./chunk-6VMDWJJV.js";import"./chunk-XAHSAGGQ.js";import"./chunk-Y44T4JXT.js";import"./chunk-AOAWI4E3.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as BULK,b as BulkActions};

@@ -1,0 +1,1 @@
+import{a}from"./chunk-AVOLGKUE.js";import"./chunk-MBFYRS6P.js";import"./chunk-JT3AGSLH.js";import"./chunk-W6RFQFWL.js";import"./chunk-6VMDWJJV.js";import"./chunk-XAHSAGGQ.js";import"./chunk-AOAWI4E3.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as FilesDialog};

@@ -1,1 +1,0 @@
-import{a}from"./chunk-EDO7LGG7.js";import"./chunk-36O6P6LS.js";import"./chunk-K6VGIFMN.js";import"./chunk-CWDZ5G62.js";import"./chunk-YNAFSUJY.js";import"./chunk-6VMDWJJV.js";import"./chunk-XAHSAGGQ.js";import"./chunk-AOAWI4E3.js";import"./chunk-VM5Y6WID.js";import"./chunk-CKAAAJC7.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as FilesDialog};
