@@ -198,7 +198,7 @@ impl Printer {
         self.broken_since = None;
         match event.event {
             Some(Event::Progress(progress)) => {
-                tell(&progress, self.percentages.entry(vmid).or_default(), out)?
+                tell(&progress, self.percentages.entry(vmid).or_default(), out)?;
             }
             Some(Event::Message(message)) => {
                 self.percentages.remove(&vmid);

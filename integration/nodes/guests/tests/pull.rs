@@ -417,10 +417,7 @@ async fn long_ten_guests_move_in_by_one_command_while_the_connection_is_cut_and_
                     if fault == "power there" {
                         sides.sshd.restart().await;
                     } else {
-                        wait::until("quorum", async || {
-                            if sides.phase("109").await.is_empty() { Err("none") } else { Ok(()) }
-                        })
-                        .await;
+                        resumes(&sides, &vmids).await;
                         command = sides.spawn(&line);
                     }
                 }
@@ -461,4 +458,20 @@ async fn check_container(source: &Node, here: &Node, vmid: &str) {
         ours.starts_with(&format!("{theirs}start {count}")),
         "container {vmid}: {theirs}{count}and here: {ours}"
     );
+}
+
+/// Waits until a restarted node has completed one more pull without a command, if it has any left.
+async fn resumes(sides: &Sides, vmids: &[String]) {
+    let mut first = None;
+    wait::within("a resumed pull", Duration::from_secs(120), async || {
+        let mut left = 0;
+        for vmid in vmids {
+            match sides.phase(vmid).await.as_str() {
+                "" => return Err("no records".to_owned()),
+                phase => left += usize::from(phase != "done"),
+            }
+        }
+        if left == 0 || left < *first.get_or_insert(left) { Ok(()) } else { Err(format!("{left} are left")) }
+    })
+    .await;
 }

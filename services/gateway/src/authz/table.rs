@@ -210,7 +210,8 @@ fn membership(table: &mut Table) {
     service(table, "quorate.cluster.v1.PowerService")
         .add("SetNodePower", node(Manage, &[SysPowerMgmt]))
         .add("ShutDownCluster CancelClusterShutdown", cluster_all(Manage, &[SysPowerMgmt, VmPowerMgmt]));
-    service(table, "quorate.guest.v1.PullService").add("PullGuests UndoPull CheckPull ReadPullConfig", only(Root));
+    service(table, "quorate.guest.v1.PullService")
+        .add("PullGuests UndoPull CheckPull ReadPullConfig", only(Root));
     service(table, "quorate.guest.v1.HoldService")
         .add("HoldGuests ShutDownHeldGuests ReleaseGuests", only(NodeCertificate));
     service(table, "quorate.cluster.v1.NodeOptionsService")

@@ -203,7 +203,7 @@ impl Error {
             Self::Unreachable { .. } => Some(Fault::Connection),
             Self::Source { .. } => Some(Fault::Command),
             // The operations of guestd return statuses, so the reason decides.
-            Self::Registry(error) => match error.classify() {
+            Self::Registry(_) => match self.classify() {
                 (_, Reason::StorageUnusable | Reason::StorageNotResponding, _) => Some(Fault::Command),
                 (_, Reason::ImageLocked | Reason::FirewallNotInstalled, _) => Some(Fault::Command),
                 (Code::Unavailable | Code::DeadlineExceeded, ..) => Some(Fault::Connection),
@@ -233,5 +233,20 @@ const fn whereabouts(phase: Phase) -> &'static str {
         }
         Phase::Starting | Phase::Done => "The guest belongs to this cluster, and the source cannot start it",
         Phase::Discarding | Phase::Gone => "The source has the guest",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_daemon::status::plain;
+
+    use super::*;
+
+    #[test]
+    fn a_status_is_retried_by_its_reason() {
+        let fault = |reason| Error::from(plain(Code::FailedPrecondition, reason, "")).fault();
+        assert_eq!(fault(Reason::NotQuorate), Some(Fault::Connection));
+        assert_eq!(fault(Reason::StorageUnusable), Some(Fault::Command));
+        assert_eq!(fault(Reason::QemuFailed), None);
     }
 }

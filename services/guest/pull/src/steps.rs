@@ -157,14 +157,14 @@ impl Executor<'_> {
     async fn give_back(&mut self) -> Result<()> {
         let vmid = self.stored.vmid;
         // The operator may have started the guest here again while the source was unreachable.
-        if self.stored.record.phase == Phase::Undoing
-            && self.is_same_guest().await?
+        if self.is_same_guest().await?
             && let Some(loaded) = self.registry.find_config(vmid, Read::Latest).await?
+            && !self.stored.record.is_placeholder(&loaded.config)
             && (loaded.config.lock() != Some(LOCK) || self.registry.is_running(vmid))
         {
             let tool = tool(loaded.kind);
             return Err(Error::blocked(format!(
-                "it was unlocked or started here during its undo; stop it, and run '{tool} set {vmid} --lock {LOCK}'"
+                "it was unlocked or started here meanwhile; stop it, and run '{tool} set {vmid} --lock {LOCK}'"
             )));
         }
         self.source.give_back(&self.switch()?.ticket).await?;

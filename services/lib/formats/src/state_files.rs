@@ -53,6 +53,8 @@ pub static ALL: &[StateFile] = &[
     file(paths::MIGRATIONS, Daemon, Restored, "migration records, and their archive `migrations/left`"),
     // An old record would remove locks and reserve names.
     file(paths::OPERATIONS, Daemon, Skipped, "unfinished guest operations"),
+    // An old record would shut a guest down on another host, or start it there.
+    file("priv/quorate/pulls", User, Skipped, "pulls of guests from other hosts"),
     // An old record would let HA start a guest on an outdated replica.
     file(paths::REPLICATION, Daemon, Skipped, "state of the replication jobs"),
     // An old record would repeat runs, or report them as missed.
