@@ -5,8 +5,8 @@
 //! How to run them: `README.md`.
 
 pub mod backup;
-pub mod config_replica;
 pub mod config_merge;
+pub mod config_replica;
 pub mod config_store;
 pub mod corosync_conf;
 pub mod cpg;
