@@ -15,6 +15,7 @@ use std::{
 };
 
 use guestd_volumes::{Held, Place, block::writer::overwrite, blocking};
+use quorate_storage::write_cache;
 use quorate_types::Vmid;
 
 use crate::{
@@ -104,9 +105,7 @@ impl Containers {
         let (source, target) =
             (self.storages.place_of(&from.path).await, self.storages.place_of(&to.path).await);
         let path = to.path.clone();
-        let open = move || {
-            File::options().read(true).write(true).open(&path).map(Held::new).map_err(Error::file(path))
-        };
+        let open = move || open_target(&path).map(Held::new).map_err(Error::file(path));
         let file = Arc::new(target.io_as(open).await?);
         Ok(ImageCopy { vmid, from, to, source, target, file, tracked: self.track(vmid, from).await? })
     }
@@ -201,7 +200,7 @@ impl ImageCopy<'_> {
                 move || read_ranges(&from.path, batch).map_err(|reason| volume_failed(&from.mount, reason));
             let parts = self.source.io_as(read).await?;
             let (file, path) = (self.file.clone(), self.to.path.clone());
-            self.target.io_as(move || write_parts(&file, &parts).map_err(Error::file(path))).await?;
+            self.target.io_as(move || write_parts(&file, &path, &parts).map_err(Error::file(path))).await?;
         }
         Ok(())
     }
@@ -223,7 +222,22 @@ pub(crate) fn read_ranges(image: &Path, ranges: Vec<Range<u64>>) -> Result<Vec<(
     parts.map_err(|error| format!("cannot read {}: {error}", image.display()))
 }
 
-fn write_parts(file: &File, parts: &[(u64, Vec<u8>)]) -> io::Result<()> {
+fn open_writable(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).open(path)
+}
+
+/// The descriptor that stays open during a copy. On NFS it is read-only, because `cp` writes through the [cache](write_cache).
+fn open_target(path: &Path) -> io::Result<File> {
+    let file = open_writable(path)?;
+    if write_cache::flushes_on_close(&file)? { write_cache::read_only(&file) } else { Ok(file) }
+}
+
+/// Writes to the result of [`open_target`], or past the cache if that is read-only.
+fn write_parts(file: &File, path: &Path, parts: &[(u64, Vec<u8>)]) -> io::Result<()> {
+    let direct = write_cache::flushes_on_close(file)?
+        .then(|| open_writable(path).and_then(write_cache::bypass))
+        .transpose()?;
+    let file = direct.as_ref().unwrap_or(file);
     parts.iter().try_for_each(|(offset, data)| overwrite(file, *offset, data))
 }
 
@@ -249,13 +263,14 @@ mod tests {
 
     #[test]
     fn zeroes_replace_data_but_fill_no_hole() {
-        let (file, bytes) = (tempfile::tempfile().unwrap(), 64 * BLOCK_BYTES as usize);
+        let (target, bytes) = (tempfile::NamedTempFile::new().unwrap(), 64 * BLOCK_BYTES as usize);
+        let file = open_target(target.path()).unwrap();
         file.set_len(bytes as u64).unwrap();
         file.write_all_at(b"old", BLOCK_BYTES + 7).unwrap();
         let mut data = vec![0; bytes];
         data[bytes - 1] = 1;
 
-        write_parts(&file, &[(0, data.clone())]).unwrap();
+        write_parts(&file, target.path(), &[(0, data.clone())]).unwrap();
 
         let mut found = vec![9; bytes];
         file.read_exact_at(&mut found, 0).unwrap();

@@ -109,7 +109,8 @@ impl DiskWriter {
         if *format != Format::Raw || !matches!(access, Access::File | Access::Device) {
             return Self::open(Target { is_zeroed: true, ..target });
         }
-        let file = OpenOptions::new().read(true).write(true).open(path).map_err(failed)?;
+        let file = OpenOptions::new().read(true).write(true).open(path);
+        let file = file.and_then(quorate_storage::write_cache::bypass).map_err(failed)?;
         Ok(Self { output: Output::Device(file), stale: 0..0 })
     }
 
