@@ -18,7 +18,9 @@ use crate::{
     output::{note, warn},
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The pause between two queries doubles from the first of these to the second, because most waits are short.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(300);
 /// The wait ends when nothing has been copied for this long. had moves a replica off a drained node after 10 s, if it can.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 /// After this many failed attempts, another one does not prolong the wait.
@@ -58,6 +60,7 @@ async fn poll(after: After<'_>, client: &Client) -> Result<(), Status> {
     let mut service = ReplicationJobServiceClient::new(client.channel())
         .max_decoding_message_size(crate::pvesm::RESPONSE_MAX);
     let (mut runs, mut last_copy) = (BTreeMap::new(), Instant::now());
+    let mut pause = POLL_INTERVAL_MIN;
     loop {
         let request =
             client.with_new_deadline().request(ListReplicationJobsRequest { vmid, local_only: false });
@@ -85,7 +88,8 @@ async fn poll(after: After<'_>, client: &Client) -> Result<(), Status> {
             waiting.iter().for_each(warn);
             return Ok(());
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(pause).await;
+        pause = POLL_INTERVAL_MAX.min(2 * pause);
     }
 }
 

@@ -79,6 +79,8 @@ pub(crate) async fn complete_start(vm: &Vm, runs: bool) -> Result<(), Error> {
         vm.set_paused_by_daemon(false)?;
         vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
     }
+    // The replication's driver leaves a starting VM alone, and would look again only after a second.
+    vm.replication.changed.notify_one();
     Ok(())
 }
 
