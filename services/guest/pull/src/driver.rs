@@ -13,6 +13,7 @@ use quorate_proto::guest::v1::{TaskEvent, task_event::Event};
 use quorate_task::{ROOT, Spec};
 use quorate_types::{Reason, Vmid};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::{
@@ -44,18 +45,26 @@ type Listener = dyn Fn(TaskEvent) + Send + Sync;
 
 /// The jobs that get each guest's events: the one that runs, and those that wait for it.
 #[derive(Default)]
-pub(crate) struct Listeners(parking_lot::Mutex<Vec<(Vmid, Weak<Listener>)>>);
+pub(crate) struct Listeners(parking_lot::Mutex<Vec<(Vmid, Weak<Listener>, CancellationToken)>>);
 
 impl Listeners {
-    fn add(&self, vmid: Vmid, listener: &Arc<Listener>) {
-        let mut all = self.0.lock();
-        all.retain(|(_, other)| other.strong_count() > 0);
-        all.push((vmid, Arc::downgrade(listener)));
+    /// Returns the token that [`Self::cancel`] sets.
+    fn add(&self, vmid: Vmid, listener: &Arc<Listener>) -> CancellationToken {
+        let (mut all, cancelled) = (self.0.lock(), CancellationToken::new());
+        all.retain(|(_, other, _)| other.strong_count() > 0);
+        all.push((vmid, Arc::downgrade(listener), cancelled.clone()));
+        cancelled
+    }
+
+    /// Keeps the jobs that follow a cancelled pull from beginning it again.
+    fn cancel(&self, vmid: Vmid) {
+        let all = self.0.lock();
+        all.iter().filter(|(of, ..)| *of == vmid).for_each(|(.., cancelled)| cancelled.cancel());
     }
 
     fn send(&self, vmid: Vmid, event: &TaskEvent) {
         let all = self.0.lock();
-        let present = all.iter().filter(|(of, _)| *of == vmid).filter_map(|(_, one)| one.upgrade());
+        let present = all.iter().filter(|(of, ..)| *of == vmid).filter_map(|(_, one, _)| one.upgrade());
         present.for_each(|listener| listener(event.clone()));
     }
 }
@@ -89,11 +98,14 @@ impl Pulls {
     /// Runs a job as a recorded task once the guest has no other, and returns the guest's downtime.
     pub(crate) async fn drive(&self, job: Job, user: &str) -> Result<Duration, Status> {
         let (turn, _listening) = (self.guest_turns.of(job.vmid), job.send.clone());
-        self.listeners.add(job.vmid, &job.send);
+        let cancelled = self.listeners.add(job.vmid, &job.send);
         if turn.try_lock().is_err() {
             (job.send)(TaskEvent { event: Some(Event::Message("its pull is in progress".to_owned())) });
         }
         let _turn = turn.lock().await;
+        if job.goal == Goal::Pull && cancelled.is_cancelled() {
+            return Err(Error::from(GuestError::Cancelled(job.vmid.get())).into());
+        }
         let kind = if job.goal == Goal::Undo { "pullundo" } else { "pull" };
         let recorded = self.registry.recorder.begin(Spec::new(kind, job.vmid), user).await;
         // guestd does not wait for a pull when it stops, because the next one resumes it.
@@ -108,7 +120,9 @@ impl Pulls {
     async fn run(&self, Job { vmid, goal, shutdown, hashes, notes, .. }: Job) -> Result<Duration> {
         let listeners = self.listeners.clone();
         let progress = ProgressSink::new(move |event| listeners.send(vmid, &event));
-        let Some(stored) = record::load(&self.registry, vmid).await? else { return Ok(Duration::ZERO) };
+        let Some(stored) = record::load(&self.registry, vmid).await? else {
+            return check_end(vmid, goal, Phase::Gone).map(|()| Duration::ZERO);
+        };
         let (mut run, ssh) = (Run::new(goal, stored.record.phase), stored.record.ssh()?);
         if run.step().is_none() {
             return Ok(Duration::ZERO);
@@ -144,7 +158,12 @@ impl Pulls {
                 Err(error) => failures.extend(run.failed(phase).then_some(error)),
             }
         }
-        let Some(first) = failures.first() else { return Ok(executor.downtime) };
+        let Some(first) = failures.first() else {
+            return check_end(vmid, goal, run.phase()).map(|()| executor.downtime);
+        };
+        if task.cancelled.is_cancelled() {
+            self.listeners.cancel(vmid);
+        }
         let causes = Vec::from_iter(failures.iter().map(|error| chain(error))).join("; then: ");
         let message = format!("guest {vmid}: {causes}. {}", whereabouts(run.phase()));
         Err(Error::Rejected { reason: first.classify().1, message })
@@ -222,6 +241,16 @@ impl Error {
     }
 }
 
+/// A pull that has waited behind an undo, or whose record was deleted, ends without a failed step and without the guest.
+fn check_end(vmid: Vmid, goal: Goal, phase: Phase) -> Result<()> {
+    if goal == Goal::Pull && phase != Phase::Done {
+        return Err(Error::blocked(format!(
+            "guest {vmid}: its pull was undone or its record was deleted meanwhile; check its state on the source"
+        )));
+    }
+    Ok(())
+}
+
 /// Where the guest is after a failure, and what to do next.
 const fn whereabouts(phase: Phase) -> &'static str {
     match phase {
@@ -248,5 +277,23 @@ mod tests {
         assert_eq!(fault(Reason::NotQuorate), Some(Fault::Connection));
         assert_eq!(fault(Reason::StorageUnusable), Some(Fault::Command));
         assert_eq!(fault(Reason::QemuFailed), None);
+    }
+
+    #[test]
+    fn a_cancellation_reaches_only_the_present_followers_of_that_guest() {
+        let [one, other] = ["100", "101"].map(|text| text.parse::<Vmid>().unwrap());
+        let (listeners, job) = (Listeners::default(), Job::new(one, Goal::Pull));
+        let (follower, stranger) = (listeners.add(one, &job.send), listeners.add(other, &job.send));
+        listeners.cancel(one);
+        assert!(follower.is_cancelled() && !stranger.is_cancelled());
+        assert!(!listeners.add(one, &job.send).is_cancelled());
+    }
+
+    #[test]
+    fn a_pull_succeeds_only_if_the_guest_has_arrived() {
+        let vmid: Vmid = "100".parse().unwrap();
+        check_end(vmid, Goal::Pull, Phase::Done).unwrap();
+        check_end(vmid, Goal::Undo, Phase::Gone).unwrap();
+        check_end(vmid, Goal::Pull, Phase::Gone).unwrap_err();
     }
 }

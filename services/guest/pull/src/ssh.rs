@@ -22,6 +22,9 @@ const DEADLINE: Duration = Duration::from_secs(120);
 const SSH_FAILED: i32 = 255;
 /// Runs its arguments, and keeps them from exiting with [`SSH_FAILED`], as the commands of Proxmox VE do.
 const WRAPPER: &str = r#""$@" || exit 1"#;
+/// The same, and prints [`END`] after a success, because ssh can exit with 0 although the output was cut.
+const MARKING_WRAPPER: &str = r#""$@" && echo '[end]' || exit 1"#;
+const END: &str = "[end]\n";
 /// The most bytes of a command's standard error that are kept for a message.
 const STDERR_MAX: u64 = 4096;
 /// These take precedence over every ssh_config.
@@ -91,17 +94,37 @@ impl Ssh {
 
     /// Like [`Self::run`], with another deadline.
     pub async fn run_within(&self, words: &[&str], deadline: Duration) -> Result<String> {
-        match Program::of(self.command(words)?, "openssh-client").deadline(deadline).output().await {
-            Ok(output) if output.status.success() => Ok(output.stdout),
+        let command = self.command(MARKING_WRAPPER, words)?;
+        match Program::of(command, "openssh-client").deadline(deadline).output().await {
+            Ok(output) if output.status.success() => {
+                output.stdout.strip_suffix(END).map(str::to_owned).ok_or_else(|| self.cut())
+            }
             Ok(output) => Err(self.exited(output.status.code(), &output.stderr)),
             Err(error @ ProgramError::TimedOut(..)) => Err(self.unreachable(&error.to_string())),
             Err(error) => Err(Error::blocked(error)),
         }
     }
 
+    /// The whole output of a program, in any encoding. One that exceeds `most` bytes is cut somewhere beyond them. Blocking.
+    pub(crate) fn bytes(&self, words: &[&str], most: usize) -> Result<Vec<u8>> {
+        let (mut stream, mut bytes) = (self.spawn(MARKING_WRAPPER, words, Vec::new())?, Vec::new());
+        let limit = most + END.len() + 1;
+        let read = stream.by_ref().take(limit as u64).read_to_end(&mut bytes);
+        if bytes.len() == limit {
+            return Ok(bytes);
+        }
+        stream.finish()?;
+        read.map_err(|error| self.failed(error.to_string()))?;
+        bytes.strip_suffix(END.as_bytes()).map(<[u8]>::to_vec).ok_or_else(|| self.cut())
+    }
+
     /// Starts a program whose output is read as it comes. It dies with the calling thread, which may block.
     pub fn stream(&self, words: &[&str], input: Vec<u8>) -> Result<Stream> {
-        let (ssh, mut command) = (self.command(words)?, Command::new("setpriv"));
+        self.spawn(WRAPPER, words, input)
+    }
+
+    fn spawn(&self, wrapper: &str, words: &[&str], input: Vec<u8>) -> Result<Stream> {
+        let (ssh, mut command) = (self.command(wrapper, words)?, Command::new("setpriv"));
         command.args(["--pdeathsig", "KILL", "ssh"]).args(ssh.get_args());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child =
@@ -134,10 +157,14 @@ impl Ssh {
         arguments
     }
 
-    fn command(&self, words: &[&str]) -> Result<Command> {
+    fn command(&self, wrapper: &str, words: &[&str]) -> Result<Command> {
         let mut command = Command::new("ssh");
-        command.args(self.arguments()).args(["--", &self.host]).arg(remote_line(words)?);
+        command.args(self.arguments()).args(["--", &self.host]).arg(remote_line(wrapper, words)?);
         Ok(command)
+    }
+
+    fn cut(&self) -> Error {
+        self.unreachable("it was closed before the end of a command's output")
     }
 
     fn unreachable(&self, cause: &str) -> Error {
@@ -200,8 +227,8 @@ impl Drop for Stream {
 }
 
 /// The line for the login shell that runs exactly these words.
-fn remote_line(words: &[&str]) -> Result<String> {
-    shlex::try_join(["sh", "-c", WRAPPER, "sh"].iter().chain(words).copied())
+fn remote_line(wrapper: &str, words: &[&str]) -> Result<String> {
+    shlex::try_join(["sh", "-c", wrapper, "sh"].iter().chain(words).copied())
         .map_err(|_| Error::blocked("a name contains a NUL character"))
 }
 
@@ -228,12 +255,23 @@ mod tests {
         }
     }
 
+    #[test]
+    fn only_the_output_of_a_success_has_the_end_mark() {
+        let run = |words: &[&str]| {
+            let line = remote_line(MARKING_WRAPPER, words).unwrap();
+            let output = Command::new("sh").args(["-c", &line]).output().unwrap();
+            (output.status.code(), String::from_utf8(output.stdout).unwrap())
+        };
+        assert_eq!(run(&["printf", "a"]), (Some(0), format!("a{END}")));
+        assert_eq!(run(&["sh", "-c", "printf a; exit 255"]), (Some(1), "a".to_owned()));
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
         #[test]
         fn a_word_passes_the_login_shell_unchanged(word in "[ -~\\né]{0,20}") {
-            let line = remote_line(&["printf", "%s", &word]).unwrap();
+            let line = remote_line(WRAPPER, &["printf", "%s", &word]).unwrap();
             let output = Command::new("sh").args(["-c", &line]).output().unwrap();
             prop_assert_eq!(output.stdout, word.into_bytes());
         }

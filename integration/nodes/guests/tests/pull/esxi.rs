@@ -87,7 +87,7 @@ impl Esxi {
         script(&root.join("bin/vim-cmd"), include_str!("../../data/vim-cmd"));
         // Every command of a pull begins with `sh -c WRAPPER sh`.
         let session = format!(
-            "#!/bin/sh\n[ \"$4\" != uname ] || exec echo VMkernel\nexec chroot {} /bin/sh \"$@\"\n",
+            "#!/bin/sh\n[ \"$4\" != uname ] || exec /bin/sh -c \"$2\" sh echo VMkernel\nexec chroot {} /bin/sh \"$@\"\n",
             root.display()
         );
         script(&file(node, "sshd/bin/sh"), &session);

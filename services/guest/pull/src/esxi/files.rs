@@ -107,13 +107,8 @@ impl Esxi {
         file.reader().map(|_| file)
     }
 
-    /// The output of a command, in any encoding. It is cut after one byte more than the readers accept.
+    /// The output of a command, in any encoding. It is cut beyond the size that the readers accept.
     fn output(&self, words: &[&str]) -> Result<Vec<u8>> {
-        let (mut stream, mut bytes) = (self.0.stream(words, Vec::new())?, Vec::new());
-        let read = stream.by_ref().take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
-        if bytes.len() <= TEXT_BYTES_MAX {
-            stream.finish()?;
-        }
-        read.map(|_| bytes).map_err(|error| self.0.failed(error.to_string()))
+        self.0.bytes(words, TEXT_BYTES_MAX)
     }
 }

@@ -111,6 +111,12 @@ async fn disk(ssh: &Ssh, vmid: Vmid, volume: &Volume, storage: &str) -> Result<D
     {
         return Err(invalid());
     }
+    // Proxmox VE unmaps the device at the shutdown, so the last pass could not read it.
+    if location.starts_with("/dev/rbd") {
+        return Err(Error::blocked(format!(
+            "{key}: {source} cannot be copied from a storage with 'krbd'; leave it in place, or move it there"
+        )));
+    }
     let (location, storage) = (location.to_owned(), storage.to_owned());
     Ok(Disk { key: key.clone(), location, bytes: bytes.next_multiple_of(512), format, storage })
 }

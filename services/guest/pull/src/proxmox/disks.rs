@@ -75,8 +75,9 @@ pub(super) fn read_files(ssh: &Ssh, disk: &Disk, files: &Files) -> Result<()> {
     command.arg(format!("--bwlimit={}", files.per_second.div_ceil(1024)));
     command.arg(format!("--rsh=ssh {}", Vec::from_iter(quoted).join(" ")));
     // The mount point of a dataset that is not mounted is an empty directory, which would erase the copy.
+    // Only a failure may print, because the word "mountpoint" tells it from a broken connection below.
     let directory = shlex::try_quote(&disk.location).map_err(Error::blocked)?;
-    command.arg(format!("--rsync-path=mountpoint {directory} >&2 && rsync"));
+    command.arg(format!("--rsync-path=mountpoint -q {directory} || mountpoint {directory} >&2 && rsync"));
     command.args(files.is_final.then_some("--checksum"));
     let host = if ssh.host().contains(':') { format!("[{}]", ssh.host()) } else { ssh.host().to_owned() };
     command.arg("--").arg(format!("{host}:{}/", disk.location)).arg(files.directory);

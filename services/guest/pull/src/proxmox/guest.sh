@@ -11,6 +11,7 @@ esac
 pve=${QUORATE_ROOT-}/etc/pve
 config=$pve/$folder/$vmid.conf
 saved=$pve/priv/quorate-pull/$vmid-$token.conf
+returned=${QUORATE_ROOT-}/run/quorate-pull-$vmid-$token.returned
 
 # An action can outlive its connection, so the next one waits for it.
 exec 9>"${QUORATE_ROOT-}/run/quorate-pull-$vmid.lock"
@@ -46,6 +47,8 @@ restore() {
 
 # Arguments: the timeout of the shutdown in seconds, and 1 to power off after it.
 retire() {
+    # The lock has no queue, so a retirement whose connection has broken can get it after the return.
+    [ ! -e "$returned" ] || exit 1
     note="Moved to a Quorate cluster. Its original configuration is /etc/pve/priv/quorate-pull/$vmid-$token.conf."
     observe
     if [ -z "$is_marked" ]; then
@@ -97,6 +100,7 @@ check() {
 
 # Argument: 1 to start the guest.
 give_back() {
+    : >"$returned"
     observe
     if [ -n "$is_marked" ]; then restore; fi
     observe_status

@@ -151,4 +151,22 @@ mod tests {
         changes(config, &config.replace("1G", "2G")).unwrap_err();
         changes(config, &format!("{config}scsi1: a:vm-100-disk-1\n")).unwrap_err();
     }
+
+    #[test]
+    fn a_retirement_that_comes_after_the_return_leaves_the_guest_alone() {
+        let root = tempfile::tempdir().unwrap();
+        for directory in ["run", "etc/pve/qemu-server"] {
+            std::fs::create_dir_all(root.path().join(directory)).unwrap();
+        }
+        std::fs::write(root.path().join("etc/pve/qemu-server/100.conf"), "memory: 64\n").unwrap();
+        let stand_in = r#"qm() { echo "$1" >&2; echo 'status: running'; }"#;
+        let script = [stand_in, include_str!("guest.sh")].join("\n");
+        let act = |action: &str| {
+            let words = ["-ec", script.as_str(), "sh", action, "qm", "100", "f00d", "", "", "1", "0"];
+            std::process::Command::new("sh").args(words).env("QUORATE_ROOT", root.path()).output().unwrap()
+        };
+        assert!(act("give_back").status.success());
+        let late = act("retire");
+        assert!(!late.status.success() && late.stderr.is_empty(), "{late:?}");
+    }
 }
