@@ -63,6 +63,7 @@ impl Waits {
                 replica: record.replica.clone(),
                 state: record.state,
                 is_diverged: record.is_diverged,
+                is_partial: record.is_partial,
                 waited,
                 is_postponed: failure.as_ref().is_some_and(|(_, time)| time.elapsed() < RETRY_DELAY),
             };

@@ -104,7 +104,7 @@ impl Ledger {
     pub fn adopt(&mut self, parts: &[Part], volumes: &VolumeIdentity) {
         for part in parts {
             if let Some(identity) = volumes.get(&part.volume)
-                && self.find(part).is_none_or(|other| other.identity != *identity)
+                && !self.entries.iter().any(|it| it.part.has_place_of(part) && it.identity == *identity)
             {
                 self.put(part, identity, true);
             }
@@ -116,13 +116,20 @@ impl Ledger {
         self.entries.iter_mut().for_each(|entry| entry.is_shared |= parts.contains(&entry.part));
     }
 
-    /// Removes the entry in the place of this part.
-    pub fn forget(&mut self, part: &Part) {
-        self.entries.retain(|entry| !entry.part.has_place_of(part));
+    /// Removes the entry in the place of this part, in the volume that the node has now.
+    pub fn forget(&mut self, part: &Part, volumes: &VolumeIdentity) {
+        self.remove(part, volumes.get(&part.volume).map_or("", String::as_str));
+    }
+
+    /// Keeps the snapshots of another volume of that name, because a late mount can bring it back.
+    fn remove(&mut self, part: &Part, identity: &str) {
+        let is_elsewhere =
+            |entry: &Entry| !entry.part.is_whole && !part.is_whole && entry.identity != identity;
+        self.entries.retain(|entry| !entry.part.has_place_of(part) || is_elsewhere(entry));
     }
 
     fn put(&mut self, part: &Part, identity: &str, is_complete: bool) {
-        self.forget(part);
+        self.remove(part, identity);
         let (part, identity) = (part.clone(), identity.to_owned());
         self.entries.push(Entry { part, identity, is_complete, is_shared: false });
     }
@@ -227,6 +234,18 @@ mod tests {
         assert_eq!(due(&offered, &held), []);
         held[1].time = 1;
         assert_eq!(due(&offered, &held), offered[1..3]);
+    }
+
+    #[test]
+    fn a_snapshot_that_is_deleted_while_its_volume_is_hidden_is_obsolete_when_that_returns() {
+        let [hidden, interim]: [VolumeIdentity; 2] =
+            ["1", "2"].map(|inode| [("x".into(), inode.into())].into());
+        let (parts, mut ledger) = ([part("x", "a", 1)], Ledger::default());
+        ledger.note(&parts, &hidden, true);
+        ledger.note(&parts, &interim, true);
+        ledger.forget(&parts[0], &interim);
+        assert_eq!(ledger.clone().about(&interim), Ledger::default());
+        assert_eq!(ledger.about(&hidden).obsolete(&[], |_| Listing::Gone), parts);
     }
 
     #[test]

@@ -27,6 +27,8 @@ pub struct SyncJob {
     pub state: State,
     /// The replica has writes that the VM lacks.
     pub is_diverged: bool,
+    /// Its node does not have a whole copy.
+    pub is_partial: bool,
     /// How long the replica's node has been offline or in maintenance. Otherwise, how long the replica has been stale since then,
     /// or since it was last current.
     pub waited: Duration,
@@ -101,7 +103,7 @@ impl Planner<'_> {
                 && (job.state == State::Stale || (job.state == State::Current && !takes_guests(&job.replica)))
                 && !job.is_postponed
         });
-        own.find_map(|(SyncJob { vmid, replica, waited, .. }, guest)| {
+        own.find_map(|(SyncJob { vmid, replica, waited, is_partial, .. }, guest)| {
             let cause = if !self.cluster.nodes.contains_key(replica) {
                 format!("node '{replica}' was removed from the cluster")
             } else if guest.is_active && healing.drained.contains(replica) && *waited >= DRAIN_DELAY {
@@ -112,10 +114,13 @@ impl Planner<'_> {
                     .then(|| format!("node '{replica}' has been in maintenance for more than {limit} s"))?
             } else if is_online(replica) {
                 // The free space alone proves nothing, because the replica may already take its share.
-                format!(
-                    "node '{replica}' has no room for it ({})",
-                    self.cluster.lack_of_space(guest, replica)?
-                )
+                match self.cluster.lack_of_space(guest, replica) {
+                    Some(lack) => format!("node '{replica}' has no room for it ({lack})"),
+                    None if *is_partial && *waited >= healing.timeout => {
+                        format!("node '{replica}' has not accepted a copy for {} s", waited.as_secs())
+                    }
+                    None => return None,
+                }
             } else if *waited >= healing.timeout {
                 format!("node '{replica}' has been offline for more than {} s", healing.timeout.as_secs())
             } else {

@@ -139,7 +139,15 @@ impl Scene {
     fn add(&mut self, vmid: u32, (on, replica): (&str, &str), state: State, waited: Duration) {
         local_vm(&mut self.lab, vmid, on, stale(replica));
         let replica = replica.to_owned();
-        self.jobs.push(SyncJob { vmid, replica, state, is_diverged: false, waited, is_postponed: false });
+        self.jobs.push(SyncJob {
+            vmid,
+            replica,
+            state,
+            is_diverged: false,
+            is_partial: false,
+            waited,
+            is_postponed: false,
+        });
     }
 
     fn return_with(&mut self, free_gib: u64, waited: Duration) {
@@ -196,7 +204,7 @@ fn a_replica_leaves_a_node_that_an_administrator_has_drained_without_the_timeout
 #[test]
 fn only_a_replica_on_a_lost_or_full_node_is_replaced_and_the_copies_are_queued() {
     type Case = (&'static str, fn(&mut Scene), &'static str);
-    let cases: [Case; 25] = [
+    let cases: [Case; 26] = [
         ("gone for the timeout", |_| {}, "100 to n2"),
         ("gone for less", |it| it.jobs[0].waited -= Duration::from_secs(1), "wait"),
         (
@@ -210,6 +218,14 @@ fn only_a_replica_on_a_lost_or_full_node_is_replaced_and_the_copies_are_queued()
         ("full", |it| it.return_with(0, STALL), "100 to n2"),
         ("full, but it may catch up", |it| it.return_with(0, Duration::ZERO), "wait"),
         ("stalled for another cause", |it| it.return_with(100, TIMEOUT), "wait"),
+        (
+            "never copied, as beside a foreign volume of the same name",
+            |it| {
+                it.return_with(100, TIMEOUT);
+                it.jobs[0].is_partial = true;
+            },
+            "100 to n2",
+        ),
         ("current, as for a stopped VM", |it| it.jobs[0].state = State::Current, "100 to n2"),
         (
             "current on a full node",

@@ -79,13 +79,14 @@ pub(super) async fn note_received(registry: &Registry, vmid: Vmid, parts: &[Part
 /// Lists those of these existing parts whose place has no entry. Returns the parts that are not contradicted.
 pub(super) async fn adopt(registry: &Registry, vmid: Vmid, parts: &[Part]) -> Result<Vec<Part>> {
     let found = volumes(registry, parts).await?;
-    let ledger = update(registry, vmid, |ledger| ledger.adopt(parts, &found)).await?;
+    let ledger = update(registry, vmid, |ledger| ledger.adopt(parts, &found)).await?.about(&found);
     Ok(parts.iter().filter(|part| !ledger.contradicts(part)).cloned().collect())
 }
 
 /// Removes the entry in the place of this part.
 pub(super) async fn forget(registry: &Registry, vmid: Vmid, part: &Part) -> Result<()> {
-    update(registry, vmid, |ledger| ledger.forget(part)).await.map(drop)
+    let found = volumes(registry, std::slice::from_ref(part)).await?;
+    update(registry, vmid, |ledger| ledger.forget(part, &found)).await.map(drop)
 }
 
 #[cfg(test)]

@@ -49,6 +49,7 @@ impl World {
         let (mut offered, volumes) = (self.existing(node, &listed), self.identity(node));
         let ledger = Rc::make_mut(&mut self.nodes[node].ledger);
         ledger.adopt(&offered, &volumes);
+        let ledger = ledger.clone().about(&volumes);
         offered.retain(|part| !ledger.contradicts(part));
         Some(snapshots::due(&offered, &self.reconcile(node, generation)?))
     }

@@ -81,12 +81,13 @@ impl World {
     }
 
     fn delete_part(&mut self, node: usize, part: &Part) {
+        let volumes = self.identity(node);
         let (this, name) = (&mut self.nodes[node], index(&part.name));
         match part.is_whole {
             true => this.volume.memory[name] = None,
             false => this.volume.snapshots.retain(|(other, _)| *other != name),
         }
-        Rc::make_mut(&mut this.ledger).forget(part);
+        Rc::make_mut(&mut this.ledger).forget(part, &volumes);
     }
 
     /// Deletes the parts that the configuration no longer lists. Returns whether there were any.
