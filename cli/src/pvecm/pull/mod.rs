@@ -203,7 +203,7 @@ impl Printer {
             Some(Event::Message(message)) => {
                 self.percentages.remove(&vmid);
                 match message.strip_prefix("WARN: ") {
-                    Some(warning) => warn(&format!("guest {vmid}: {warning}")),
+                    Some(warning) => warn(format!("guest {vmid}: {warning}")),
                     None => print_message(&format!("guest {vmid}: {message}"), out)?,
                 }
             }
