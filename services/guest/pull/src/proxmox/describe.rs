@@ -22,7 +22,7 @@ use crate::{
 
 /// The size of a TPM's volume. swtpm shrinks one that is a file.
 const TPM_BYTES: u64 = 4 << 20;
-/// The largest disk, for which the hashes take 2 GiB.
+/// The largest sum of a guest's disks, for which the hashes take 2 GiB.
 const BYTES_MAX: u64 = 64 << 40;
 
 /// An entry of `/nodes/NODE/storage/STORAGE/content`.
@@ -67,6 +67,7 @@ pub(super) async fn guest(ssh: &Ssh, registry: &Registry, name: &str, options: &
             }
         }
     }
+    check_sizes(disks.iter().map(|disk| disk.bytes))?;
     let is_running = match ssh.run(&[tool(guest.kind), "status", name]).await?.trim() {
         "status: stopped" => false,
         status if status.starts_with("status: ") => true,
@@ -75,6 +76,15 @@ pub(super) async fn guest(ssh: &Ssh, registry: &Registry, name: &str, options: &
     let state = serde_json::to_value(state(&source, &guest, vmid, config)).map_err(Error::blocked)?;
     let origin = Origin { is_running, state };
     Ok(Guest { vmid: Some(vmid), kind: guest.kind, config: guest.config, disks, notes, origin })
+}
+
+fn check_sizes(sizes: impl Iterator<Item = u64>) -> Result<()> {
+    match sizes.fold(0, u64::saturating_add) {
+        ..=BYTES_MAX => Ok(()),
+        bytes => {
+            Err(Error::blocked(format!("expected disks of up to 64 TiB in all, but they have {bytes} bytes")))
+        }
+    }
 }
 
 async fn disk(ssh: &Ssh, vmid: Vmid, volume: &Volume, storage: &str) -> Result<Disk> {
@@ -137,5 +147,16 @@ fn state(source: &Files, guest: &Assessment, vmid: Vmid, config: String) -> Stat
         config,
         ha_state: ha_state.filter(|state| guest.is_under_ha && state != "ignored").unwrap_or_default(),
         replication_jobs: jobs.into_iter().map(|job| job.name).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_applies_to_all_disks_together() {
+        assert!(check_sizes([BYTES_MAX / 2; 2].into_iter()).is_ok());
+        assert!(check_sizes([BYTES_MAX / 2; 3].into_iter()).is_err());
     }
 }
