@@ -7,11 +7,11 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use guest_core::command_line::replication::{CONNECTION_PREFIX, CREDENTIALS_PREFIX, Endpoint, quorum_node};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     copy, delete_node, failed, local_top, nodes,
-    observe::{is_inactive, is_migration_active, status, top_node},
+    observe::{is_inactive, is_migration_active, is_running, status, top_node},
     power, size,
 };
 use crate::{error::Error, mirror, qmp, vm::Vm};
@@ -22,11 +22,16 @@ const JOB: &str = "replica-switch";
 
 /// How long a migration may take to end after it was cancelled.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a yank waits for the pause that follows a failed request.
+const PAUSE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Closes all connections to the export for good, which fails their requests. Works while QEMU's main loop is blocked.
 pub async fn yank(vm: &Vm) -> Result<(), Error> {
     vm.replication.update(|state| state.is_broken = state.export.is_some());
+    if vm.replication.read_failures().replica {
+        await_pause(vm).await;
+    }
     let execute = async |name, arguments| {
         vm.oob.execute(name, arguments, true, qmp::COMMAND_TIMEOUT).await.map_err(Error::qmp(vm.vmid))
     };
@@ -36,6 +41,21 @@ pub async fn yank(vm: &Vm) -> Result<(), Error> {
     };
     let ours: Vec<&Value> = instances.as_array().into_iter().flatten().filter(is_ours).collect();
     execute("yank", json!({ "instances": ours })).await.map(drop)
+}
+
+/// Waits until QEMU has paused the VM and flushed its disks, or has been blocked for a while.
+///
+/// That flush makes each broken connection try to reconnect. It takes two locks in the opposite order from `yank`, so the two can
+/// deadlock, and QEMU with them. See `nbd_reconnect_attempt` and `nbd_yank` in its `block/nbd.c`.
+async fn await_pause(vm: &Vm) {
+    let paused = async {
+        while let Ok(status) = vm.qmp.execute_while_held("query-status", Value::Null).await
+            && status["status"].as_str().is_some_and(is_running)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(PAUSE_TIMEOUT, paused).await;
 }
 
 /// Pauses the VM, and puts its disks on `quorum` nodes with this export.
