@@ -7,7 +7,7 @@
 use std::{fs, path::Path};
 
 use guest_core::command_line::{self, Aio};
-use guestd_volumes::{Error as VolumeError, Volumes, supports_direct_io};
+use guestd_volumes::{Error as VolumeError, Volumes, suits_direct_io};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, statfs};
 use quorate_formats::guest::{
     VolumeId,
@@ -23,8 +23,6 @@ use crate::{faults::Fault, host};
 /// The free events of `fs.aio-max-nr` below which Linux AIO is avoided. Each I/O thread takes 1024, and QEMU 7.2 does not start
 /// without them.
 const FREE_EVENTS_MIN: u64 = 32 * 1024;
-/// The largest sector size. QEMU also assumes it for a file that begins with a hole.
-pub const ALIGNMENT: u64 = 4096;
 
 /// Whether the kernel allows `io_uring`, and QEMU was built with it.
 async fn has_io_uring() -> bool {
@@ -55,16 +53,6 @@ pub(crate) fn for_file(path: &Path, has_io_uring: bool) -> Aio {
 /// Whether QEMU may lock a file: see [`FileSystem::is_nfs3`]. Blocks while its file system hangs.
 pub(crate) fn may_lock(path: &Path) -> bool {
     !FileSystem::of(path).is_ok_and(|file_system| file_system.is_nfs3())
-}
-
-/// Whether QEMU can use `O_DIRECT` for a file or a device. Blocks while its file system hangs.
-///
-/// It would refuse to write to a raw file that ends within a sector. Such a file is not padded instead, because the guest sees
-/// its size, and so do the other side of a migration and a replica.
-pub(crate) fn suits_direct_io(path: &Path, format: Format) -> bool {
-    // The length of a device is 0.
-    let is_aligned = || fs::metadata(path).is_ok_and(|file| file.len().is_multiple_of(ALIGNMENT));
-    supports_direct_io(path) && (format != Format::Raw || is_aligned())
 }
 
 /// The engine for a block device.
@@ -125,20 +113,6 @@ mod tests {
     fn other_file_systems_and_hosts_without_io_uring_keep_the_thread_pool() {
         assert_eq!(for_file(Path::new("/proc/uptime"), true), Aio::Threads);
         assert_eq!(for_file(Path::new("/"), false), Aio::Threads);
-    }
-
-    #[test]
-    fn a_raw_file_that_ends_within_a_sector_gets_no_direct_io() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let is_supported = supports_direct_io(file.path());
-        for (bytes, format, expected) in [
-            (ALIGNMENT, Format::Raw, is_supported),
-            (ALIGNMENT + 512, Format::Raw, false),
-            (ALIGNMENT + 512, Format::Qcow2, is_supported),
-        ] {
-            file.as_file().set_len(bytes).unwrap();
-            assert_eq!(suits_direct_io(file.path(), format), expected, "{bytes} bytes, {format:?}");
-        }
     }
 
     #[test]

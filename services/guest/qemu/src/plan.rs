@@ -171,7 +171,7 @@ async fn host_image(path: PathBuf, format: Option<&str>) -> Result<Image, String
         if !kind.is_block_device() && !kind.is_file() {
             return Err(format!("{} is neither a block device nor a file", path.display()));
         }
-        let is_direct = aio::suits_direct_io(&path, Format::Raw);
+        let is_direct = guestd_volumes::suits_direct_io(&path, Format::Raw);
         let access = if kind.is_block_device() { Access::Device } else { Access::File };
         let aio = if kind.is_block_device() { aio::for_device() } else { aio::for_file(&path, has_io_uring) };
         let uses_locks = aio::may_lock(&path);

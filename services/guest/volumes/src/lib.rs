@@ -17,6 +17,7 @@
 
 pub mod block;
 pub mod content;
+mod direct_io;
 pub mod directory;
 mod error;
 mod journal;
@@ -33,6 +34,7 @@ pub use quorate_storage::tracking;
 
 pub use self::{
     content::{Contents, scratch::ScratchFile, vault::Vault},
+    direct_io::{ALIGNMENT, suits_direct_io, supports_direct_io},
     error::Error,
     journal::{Entry, Journal, operation::Operation},
     node::{Node, Placement, digest},
@@ -42,13 +44,7 @@ pub use self::{
         place::{Held, Place},
         snapshots::check_snapshot_name,
     },
-    volume::{
-        Volumes, convert_raw,
-        locks::{lock_conflict, supports_direct_io},
-        owners::Owners,
-        removal::VolumeUsers,
-        reserve,
-    },
+    volume::{Volumes, convert_raw, locks::lock_conflict, owners::Owners, removal::VolumeUsers, reserve},
 };
 
 /// Runs blocking work off the runtime's thread. For work on a storage, see [`OnlineStorage::io`].

@@ -9,7 +9,7 @@ use std::{
 };
 
 use guest_core::command_line::replication::Endpoint;
-use guestd_volumes::block::nbd::Nbd;
+use guestd_volumes::block::{nbd::Nbd, qemu_nbd::KEEP_BUFFERS};
 use quorate_daemon::telemetry::chain;
 use quorate_program::Program;
 use tokio::{
@@ -18,7 +18,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::export::KEEP_BUFFERS;
 use crate::launch::START_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -13,6 +13,7 @@ use std::{
 
 use guest_core::command_line::{Aio, Image, replication::Endpoint};
 use guestd_host::{process::Process, run_dir};
+use guestd_volumes::block::qemu_nbd::KEEP_BUFFERS;
 use quorate_daemon::{atomic_file::AtomicWrite, scoped::ScopedIp};
 use quorate_formats::{guest::volume::Format as ImageFormat, replication::EXPORT_PORTS};
 use quorate_program::Program;
@@ -39,10 +40,6 @@ const IMAGE_PREFIX: &str = "image-";
 const PORT_ATTEMPTS: usize = 8;
 /// A pre-shared key rules out AES-256 in TLS 1.3. GnuTLS would fall back to ChaCha20, which is several times slower than AES-128.
 const TLS_PRIORITY: &str = "NORMAL:-CHACHA20-POLY1305";
-/// QEMU's NBD server allocates a buffer for each request. By default, glibc returns a large one to the kernel at once, and the page
-/// faults of the next cost as much as all other work on a large write.
-pub(super) const KEEP_BUFFERS: [(&str, &str); 2] =
-    [("MALLOC_MMAP_THRESHOLD_", "16777216"), ("MALLOC_TRIM_THRESHOLD_", "67108864")];
 /// The group `ffdhe2048` of RFC 7919. Without such a file, QEMU searches for a prime at each start, for up to many seconds.
 const DH_PARAMETERS: &str = "\
 -----BEGIN DH PARAMETERS-----

@@ -13,6 +13,7 @@ use quorate_storage::tracking::Mark;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::nbd::{Nbd, NbdError};
+use crate::suits_direct_io;
 
 /// Runs `qemu-nbd` unless the daemon, whose PID is `$0`, has died before `setpriv` could set the parent-death signal.
 const LAUNCH_SCRIPT: &str = r#"
@@ -20,6 +21,10 @@ const LAUNCH_SCRIPT: &str = r#"
 command -v qemu-nbd && exec qemu-nbd "$@"
 echo "cannot run qemu-nbd; is the package qemu-utils installed?" >&2
 "#;
+/// QEMU's NBD server allocates a buffer for each request. By default, glibc returns a large one to the kernel at once, and the page
+/// faults of the next cost as much as all other work on a large write.
+pub const KEEP_BUFFERS: [(&str, &str); 2] =
+    [("MALLOC_MMAP_THRESHOLD_", "16777216"), ("MALLOC_TRIM_THRESHOLD_", "67108864")];
 /// Name of the one export.
 pub const EXPORT: &str = "disk";
 /// How long `qemu-nbd` may take to listen.
@@ -52,7 +57,12 @@ impl QemuNbd {
 
     /// Exports an image under the name [`EXPORT`], for another process that connects later.
     pub fn serve(path: &Path, format: Format, socket: PathBuf, writable: bool) -> Result<Self, NbdError> {
-        let options: &[&str] = if writable { &["--persistent"] } else { &["--persistent", "--read-only"] };
+        let options: &[&str] = match writable {
+            // That process has many writes in flight, so the page cache would only add a copy.
+            true if suits_direct_io(path, format) => &["--persistent", "--cache=none"],
+            true => &["--persistent"],
+            false => &["--persistent", "--read-only"],
+        };
         let (image, disk) = Self::start(path, format, socket, options)?;
         disk.disconnect();
         Ok(image)
@@ -66,6 +76,7 @@ impl QemuNbd {
     ) -> Result<(Self, Nbd<std::os::unix::net::UnixStream>), NbdError> {
         let _ = fs::remove_file(&socket);
         let mut command = Command::new("setpriv");
+        command.envs(KEEP_BUFFERS);
         // It can miss a SIGTERM while it starts.
         command.args(["--pdeathsig", "KILL", "sh", "-c", LAUNCH_SCRIPT]).arg(std::process::id().to_string());
         command.args(["-f", format.name(), "-x", EXPORT, "--discard=unmap", "-k"]).arg(&socket);

@@ -272,11 +272,6 @@ fn write_mark(image: &Path, vmid: Vmid, id: u64) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// Whether a file can be opened with `O_DIRECT`.
-pub fn supports_direct_io(path: &Path) -> bool {
-    OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECT).open(path).is_ok()
-}
-
 /// Revokes the suspension note of an image, if it has one, and waits until the guard has removed it after the exit of its QEMU.
 async fn revoke_suspension(volumes: &Volumes, vmid: Vmid, volume: &VolumeId) {
     for attempt in 1..=REVOKE_ATTEMPTS {

@@ -3,7 +3,7 @@
 mod container;
 pub(crate) mod vm;
 
-use guestd_qemu::aio::ALIGNMENT;
+use guestd_volumes::ALIGNMENT;
 use quorate_formats::{
     guest::{Drive, VmConfig, container::Mount, references},
     syntax::property,
