@@ -3,6 +3,7 @@
 //! That worker outlives guestd, as the VM does, and ends by itself once nothing has used it for a while.
 
 use std::{
+    collections::BTreeSet,
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
@@ -42,8 +43,9 @@ use tokio::{net::UnixStream, sync::Mutex, time::sleep};
 const IDLE_SECONDS: u64 = 330;
 /// The start of the label `protected` while restores need a backup. Their VMIDs follow.
 const MARK: &str = "restore ";
-/// Held during the start of a worker, because a second one would take the socket from the first.
-static STARTING: Mutex<()> = Mutex::const_new(());
+/// The sockets of the workers that were ended on purpose. It is held during the start of a worker, because a second one would take
+/// the socket from the first.
+static ENDED: Mutex<BTreeSet<PathBuf>> = Mutex::const_new(BTreeSet::new());
 /// The interval at which [`Served::keep`] looks for the worker.
 const KEEP_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -102,8 +104,14 @@ impl Served {
 
     /// Starts the worker unless it runs.
     pub async fn serve(&self) -> Result<(), Error> {
-        let _starting = STARTING.lock().await;
-        if UnixStream::connect(&self.socket).await.is_ok() {
+        ENDED.lock().await.remove(&self.socket);
+        self.replace().await
+    }
+
+    /// Starts the worker unless it runs or was [ended](Self::end), which the caller may not know yet.
+    async fn replace(&self) -> Result<(), Error> {
+        let ended = ENDED.lock().await;
+        if ended.contains(&self.socket) || UnixStream::connect(&self.socket).await.is_ok() {
             return Ok(());
         }
         let directory = self.socket.parent().unwrap_or(Path::new("/"));
@@ -123,7 +131,7 @@ impl Served {
     pub async fn keep(&self) -> std::convert::Infallible {
         loop {
             sleep(KEEP_INTERVAL).await;
-            if let Err(error) = self.serve().await {
+            if let Err(error) = self.replace().await {
                 tracing::warn!(vmid = self.vmid.get(), error = chain(&error), "cannot serve the backup");
             }
         }
@@ -131,6 +139,7 @@ impl Served {
 
     /// Ends the worker, which would keep the repository from being pruned.
     pub async fn end(&self) {
+        ENDED.lock().await.insert(self.socket.clone());
         let peer = UnixStream::connect(&self.socket).await.and_then(|stream| stream.peer_cred());
         if let Some(pid) = peer.ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0) {
             // It may have ended by itself.
@@ -179,7 +188,7 @@ pub async fn revive(registry: &Registry, vmid: Vmid, config: &VmConfig) -> Resul
         }
     }
     let Some(backup) = Served::of(registry, vmid, config).await? else { return Ok(()) };
-    backup.serve().await
+    backup.replace().await
 }
 
 fn sockets(registry: &Registry) -> std::vec::IntoIter<PathBuf> {
