@@ -55,11 +55,17 @@ class Writer:
         init = Path(f"/proc/{monitor}/task/{monitor}/children").read_text().split()[0]
         return Path(f"/proc/{init}/root")
 
-    def migrate(self) -> None:
+    def migrate(self, *options: str) -> None:
         """Moves the container to the other node."""
         target = "hp2" if self.node == "hp1" else "hp1"
-        self.pct("migrate", "100", target, "--restart")
+        self.pct("migrate", "100", target, *options)
         self.node = target
+
+    def migrate_stopped(self) -> None:
+        """Moves it with the whole copy between its shutdown and its start."""
+        self.pct("shutdown", "100")
+        self.migrate()
+        self.pct("start", "100")
 
     def stall(self, action: Callable[[], object]) -> float:
         """The longest time between two writes during an action, in seconds."""
@@ -95,7 +101,7 @@ def main(mib: int, rounds: int, playground: str) -> None:
     run(f"pct create 100 local:vztmpl/writer.tar --rootfs {volume} --unprivileged 0 --memory 128 --start")
     writer = Writer(playground)
     stalls: dict[str, list[float]] = {"backup": [], "clone": [], "migration": []}
-    copies, rsyncs = [], []
+    copies, rsyncs, stopped = [], [], []
     for number in range(rounds):
         stalls["backup"].append(writer.stall(lambda: run("vzdump 100 --dumpdir dump; rm dump/*")))
         clone = str(101 + number)
@@ -104,14 +110,15 @@ def main(mib: int, rounds: int, playground: str) -> None:
         copies.append(whole_copy())
         rsyncs.append(second_rsync(writer.root()))
         # There and back.
-        stalls["migration"] += [writer.stall(writer.migrate) for _ in range(2)]
+        stalls["migration"] += [writer.stall(partial(writer.migrate, "--restart")) for _ in range(2)]
+        stopped += [writer.stall(writer.migrate_stopped) for _ in range(2)]
     writer.pct("stop", "100")
     subprocess.run("cp --version | head -n 1; rsync --version | head -n 1", shell=True, check=True)
     whole = statistics.median(copies)
     print(f"{mib} MiB: a whole copy takes {whole:.2f} s, the second pass of rsync {statistics.median(rsyncs):.2f} s")
     for name, values in stalls.items():
-        stall = statistics.median(values)
-        print(f"longest stall in a {name}: {stall:.2f} s; ratio of the whole copy to it {whole / stall:.1f}")
+        stall, before = statistics.median(values), statistics.median(stopped) if name == "migration" else whole
+        print(f"longest stall in a {name}: {stall:.2f} s, with a whole copy {before:.2f} s; ratio {before / stall:.1f}")
 
 
 if __name__ == "__main__":

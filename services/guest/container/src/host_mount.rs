@@ -56,7 +56,7 @@ pub async fn mount(storages: &Storages, vmid: Vmid, located: &[Located], ids: Id
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
         open_tree(CWD, stage.root(), flags).map_err(|errno| Error::file(stage.root())(errno.into()))
     };
-    let entered = stage::enter(storages, vmid, located, lockings, ids, None, clone);
+    let entered = stage::enter(storages, vmid, located, lockings, ids, stage::Purpose::General, clone);
     let tree = storages.watch_storages(stage::storages_of(located), entered).await??;
     let node = &storages.node;
     let (parent, target, mark) = (parent(node, vmid), path(node, vmid), marker(node, vmid));

@@ -190,7 +190,8 @@ pub async fn launch<F: Future<Output = Result<(), Error>>>(
                 .following_fence(late_writer.is_some())
         };
         let mount_guard = guard_epoch.map(new_guard).map(Arc::new);
-        let entered = stage::enter(storages, vmid, &located, lockings, ids, mount_guard.clone(), work);
+        let purpose = mount_guard.clone().map_or(stage::Purpose::General, stage::Purpose::Guarded);
+        let entered = stage::enter(storages, vmid, &located, lockings, ids, purpose, work);
         match guard_epoch {
             Some(epoch) => guard::start_guarded(node, vmid, &run_state, epoch, entered).await,
             None => entered.await,

@@ -11,7 +11,7 @@ use std::{
 use guestd_volumes::{Storages, blocking};
 use nix::{
     errno::Errno,
-    sys::statfs::{FsType, NFS_SUPER_MAGIC, statfs},
+    sys::statfs::{EXT4_SUPER_MAGIC, FsType, NFS_SUPER_MAGIC, XFS_SUPER_MAGIC, fstatfs, statfs},
 };
 use quorate_program::Program;
 use quorate_storage::sysfs;
@@ -33,6 +33,15 @@ pub(crate) struct OpenImage {
     pub(crate) file: fs::File,
     pub(crate) is_read_only: bool,
     is_direct: bool,
+}
+
+impl OpenImage {
+    /// Keeps the host from caching the data a second time, below the container's file system. The kernel ignores this on a disk
+    /// with larger sectors. File systems with checksums are left out, because a page may change while it is written.
+    pub(crate) fn avoid_second_cache(&mut self) {
+        let kind = fstatfs(&self.file).map(|found| found.filesystem_type());
+        self.is_direct |= kind.is_ok_and(|kind| [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC].contains(&kind));
+    }
 }
 
 /// Opens an image. One that cannot be written, such as a template's, is opened read-only.

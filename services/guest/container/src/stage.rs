@@ -59,6 +59,16 @@ pub struct Located {
     pub path: PathBuf,
 }
 
+/// What a stage is for.
+pub(crate) enum Purpose {
+    /// Any work on the files that it has.
+    General,
+    /// Writing the files of new volumes.
+    Filling,
+    /// A start under HA. The guard can reject or end each mount.
+    Guarded(Arc<MountGuard>),
+}
+
 /// The mounted file systems of a container. It exists only on the thread that has the namespace.
 pub struct Stage {
     /// The guest.
@@ -117,10 +127,32 @@ pub async fn with_mounted<T: Send + 'static, E: From<Error> + Send + 'static>(
     ids: IdMap,
     work: impl FnOnce(&Stage) -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
+    visit(storages, vmid, located, ids, Purpose::General, work).await
+}
+
+/// [`with_mounted`] for work that writes all the files of new volumes.
+pub async fn fill<T: Send + 'static, E: From<Error> + Send + 'static>(
+    storages: &Storages,
+    vmid: Vmid,
+    located: &[Located],
+    ids: IdMap,
+    work: impl FnOnce(&Stage) -> Result<T, E> + Send + 'static,
+) -> Result<T, E> {
+    visit(storages, vmid, located, ids, Purpose::Filling, work).await
+}
+
+async fn visit<T: Send + 'static, E: From<Error> + Send + 'static>(
+    storages: &Storages,
+    vmid: Vmid,
+    located: &[Located],
+    ids: IdMap,
+    purpose: Purpose,
+    work: impl FnOnce(&Stage) -> Result<T, E> + Send + 'static,
+) -> Result<T, E> {
     check_unused(storages, vmid, located).await?;
     let lockings = image_lock::plan(storages, located).await?;
     let mounted = async {
-        let result = enter(storages, vmid, located, lockings, ids, None, work).await;
+        let result = enter(storages, vmid, located, lockings, ids, purpose, work).await;
         for one in located {
             if one.is_exclusive() {
                 loop_device::wait_until_detached(vmid, &one.path).await;
@@ -176,8 +208,6 @@ pub(crate) async fn check_writable(
 /// Runs `work` with these file systems mounted. They stay mounted for as long as a process that it has started runs.
 /// Dropping the future before all are mounted releases those that respond, and `work` does not run.
 ///
-/// A start under HA has a `guard`, which can reject or end each mount.
-///
 /// `work` must not use tokio's blocking pool: a new thread of the pool would inherit the namespace.
 pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     storages: &Storages,
@@ -185,7 +215,7 @@ pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     located: &[Located],
     lockings: Lockings,
     ids: IdMap,
-    guard: Option<Arc<MountGuard>>,
+    purpose: Purpose,
     work: impl FnOnce(&Stage) -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
     let mounts = located.iter().map(|one| one.mount.clone()).collect();
@@ -198,8 +228,8 @@ pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     let thread = std::thread::Builder::new().name(format!("mounts-{vmid}")).spawn(move || {
         let _entered = (runtime.enter(), span.enter());
         let mounted =
-            stage.mount_all(&located, &local, &lockings, &staging, guard.as_deref()).and(staging.finish());
-        drop(guard);
+            stage.mount_all(&located, &local, &lockings, &staging, &purpose).and(staging.finish());
+        drop(purpose);
         let _ = done.send(mounted.map_err(E::from).and_then(|()| work(&stage)));
     });
     let failed = Error::container(vmid, ROOTFS);
@@ -263,14 +293,18 @@ impl Stage {
         local: &[String],
         lockings: &Lockings,
         staging: &Staging,
-        guard: Option<&MountGuard>,
+        purpose: &Purpose,
     ) -> Result<(), Error> {
+        let guard = if let Purpose::Guarded(guard) = purpose { Some(&**guard) } else { None };
         // Before the namespace exists: the kernel then keeps reporting each image under its path on the host.
         for one in located {
             let is_local = local.contains(&one.mount.key);
             if !one.mount.is_of_host() && !one.is_subvolume() && !loop_device::is_device(&one.path) {
                 let failed = Error::container(self.vmid, &one.mount.key);
-                let image = loop_device::open_image(&one.path, one.mount.is_read_only).map_err(&failed)?;
+                let mut image = loop_device::open_image(&one.path, one.mount.is_read_only).map_err(&failed)?;
+                if matches!(purpose, Purpose::Filling) {
+                    image.avoid_second_cache();
+                }
                 if let Some(locking) = lockings.get(&one.mount.key).filter(|_| !image.is_read_only) {
                     locking.acquire(self.vmid, &one.mount.key, &image.file)?;
                 }

@@ -179,7 +179,7 @@ mod tests {
             &located,
             BTreeMap::new(),
             IdMap::default(),
-            None,
+            stage::Purpose::General,
             |_| Ok::<_, Error>(()),
         ));
         let (report, blocked) = tokio::sync::oneshot::channel();

@@ -69,7 +69,7 @@ impl Method {
 }
 
 /// Lets the two ends of a pipe work for longer without waking each other.
-fn enlarge(pipe: &impl AsFd) {
+pub(super) fn enlarge(pipe: &impl AsFd) {
     // It also works with its default size.
     let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(CHUNK_BYTES as i32));
 }

@@ -13,6 +13,7 @@ use guestd_container::stage::Stage;
 use quorate_formats::guest::container::UNUSED_DIRECTORY;
 use quorate_program::{NO_DEADLINE, Program};
 
+use super::compression::enlarge;
 use crate::{CopyError, Throttle};
 
 const COMMON: [&str; 9] = [
@@ -151,7 +152,7 @@ pub fn extract(
     throttle: &mut Throttle,
 ) -> Result<(), CopyError> {
     let mut command = tar(stage).map_err(CopyError::Archive)?;
-    command.args(["--extract", "--preserve-permissions", "--block-number"]).args(packed);
+    command.args(["--extract", "--preserve-permissions", "--block-number", "--record-size=256K"]).args(packed);
     command.env("LANGUAGE", "C").stdout(File::create(stage.directory.join(END)).map_err(CopyError::Archive)?);
     // The first pattern spares the directory of the unused volumes.
     let has_unused = add_unused(stage, &stage.root())?;
@@ -164,6 +165,7 @@ pub fn extract(
         }
     }
     let mut child = spawn(command.current_dir(stage.root()).stdin(Stdio::piped()))?;
+    child.stdin.iter().for_each(enlarge);
     let copied = match pump(archive, &mut child.stdin.take().expect("it is piped"), throttle) {
         // tar has exited, and its status tells why.
         Err(CopyError::Archive(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -218,6 +220,7 @@ pub fn create(
     }
     command.args(["--directory=root", "."]);
     let mut child = spawn(command.current_dir(&stage.directory).stdout(Stdio::piped()))?;
+    child.stdout.iter().for_each(enlarge);
     let copied = pump(&mut child.stdout.take().expect("it is piped"), archive, throttle);
     finish(stage, child, copied)
 }

@@ -116,7 +116,7 @@ pub(super) async fn build(
         stage.sync()?;
         Ok(config)
     };
-    place.watch(stage::with_mounted(&guests.storages, vmid, &located, ids, work)).await?
+    place.watch(stage::fill(&guests.storages, vmid, &located, ids, work)).await?
 }
 
 fn fill(stage: &Stage, mut config: VmConfig, plan: &Plan, mut throttle: Throttle) -> Result<VmConfig, Error> {

@@ -26,7 +26,7 @@ pub(crate) async fn unpack(guests: &Guests, volume: &VolumeId, archive: PipeRead
     // The archive sets the owner of the root directory.
     volumes::format(&guests.storages, &located, &IdMap::default()).await?;
     let volume = volume.clone();
-    stage::with_mounted(&guests.storages, vmid, &[located], IdMap::default(), move |stage| {
+    stage::fill(&guests.storages, vmid, &[located], IdMap::default(), move |stage| {
         Ok(extract(&volume, archive, &stage.root())?)
     })
     .await

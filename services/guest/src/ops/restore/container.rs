@@ -248,7 +248,7 @@ async fn extract_backup(
         }
         Ok(stage.sync()?)
     };
-    stage::with_mounted(&guests.storages, vmid, located, ids, extract).await
+    stage::fill(&guests.storages, vmid, located, ids, extract).await
 }
 
 /// An archived line, whose volume may be of any storage type, with that volume's storage and size.
