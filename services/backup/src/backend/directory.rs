@@ -90,19 +90,10 @@ impl Backend for Directory {
     }
 
     fn load(&self, file: File, span: Span) -> Result<Bytes> {
-        self.call(file, move |path| {
-            let invalid = |cause| io::Error::new(io::ErrorKind::InvalidData, cause);
-            let mut file = fs::File::open(path)?;
-            let size = file.metadata()?.len();
-            let (offset, length) = match span {
-                Span::Whole { limit } if size > limit => return Err(invalid("it is too large")),
-                Span::Whole { .. } => (0, size),
-                Span::Range { offset, length } => (offset, length),
-            };
-            let mut content = Vec::with_capacity(length.min(size) as usize);
-            file.seek(SeekFrom::Start(offset))?;
-            file.take(length).read_to_end(&mut content)?;
-            if content.len() as u64 == length { Ok(content.into()) } else { Err(invalid("it is truncated")) }
+        self.call(file, move |path| match read(path, span) {
+            // Another NFS client has removed or replaced the open file. Opening it again shows which.
+            Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => read(path, span),
+            result => result,
         })
     }
 
@@ -114,9 +105,12 @@ impl Backend for Directory {
             make_directory(parent)?;
             let mut new = tempfile::Builder::new().prefix(PREFIX).tempfile_in(temporary)?;
             new.as_file_mut().write_all(&content)?;
-            // A lock need not survive its holder's host. Closing it, as `into_temp_path` does, sends it to an NFS server.
+            // A lock need not survive its holder's host. Closing it sends it to the server of a share, which reports a
+            // lack of space only then. Other processes would ignore the empty file.
             if kind == Kind::Lock {
-                return Ok(new.into_temp_path().persist(path)?);
+                let (lock, name) = new.into_parts();
+                nix::unistd::close(lock)?;
+                return Ok(name.persist(path)?);
             }
             new.as_file().sync_all()?;
             new.into_temp_path().persist(path)?;
@@ -162,6 +156,21 @@ impl Backend for Directory {
             Ok(Space { total, available })
         })
     }
+}
+
+fn read(path: &Path, span: Span) -> io::Result<Bytes> {
+    let invalid = |cause| io::Error::new(io::ErrorKind::InvalidData, cause);
+    let mut file = fs::File::open(path)?;
+    let size = file.metadata()?.len();
+    let (offset, length) = match span {
+        Span::Whole { limit } if size > limit => return Err(invalid("it is too large")),
+        Span::Whole { .. } => (0, size),
+        Span::Range { offset, length } => (offset, length),
+    };
+    let mut content = Vec::with_capacity(length.min(size) as usize);
+    file.seek(SeekFrom::Start(offset))?;
+    file.take(length).read_to_end(&mut content)?;
+    if content.len() as u64 == length { Ok(content.into()) } else { Err(invalid("it is truncated")) }
 }
 
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
