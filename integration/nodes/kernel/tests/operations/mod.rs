@@ -7,6 +7,7 @@ mod model;
 mod replicated;
 mod replicated_crash;
 mod replication;
+mod restic;
 mod table;
 
 use std::{
