@@ -3,7 +3,6 @@
 //! That worker outlives guestd, as the VM does, and ends by itself once nothing has used it for a while.
 
 use std::{
-    collections::BTreeSet,
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
@@ -43,10 +42,10 @@ use tokio::{net::UnixStream, sync::Mutex, time::sleep};
 const IDLE_SECONDS: u64 = 330;
 /// The start of the label `protected` while restores need a backup. Their VMIDs follow.
 const MARK: &str = "restore ";
-/// The sockets of the workers that were ended on purpose. It is held during the start of a worker, because a second one would take
-/// the socket from the first.
-static ENDED: Mutex<BTreeSet<PathBuf>> = Mutex::const_new(BTreeSet::new());
-/// The interval at which [`Served::keep`] looks for the worker.
+/// Held while a worker is started or ended. A second one would take the socket from the first, and an end would miss one that
+/// does not listen yet.
+static WORKERS: Mutex<()> = Mutex::const_new(());
+/// The interval at which [`keep`] looks for the worker.
 const KEEP_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A backup on a `restic` storage, by its volume ID.
@@ -104,14 +103,13 @@ impl Served {
 
     /// Starts the worker unless it runs.
     pub async fn serve(&self) -> Result<(), Error> {
-        ENDED.lock().await.remove(&self.socket);
-        self.replace().await
+        let _workers = WORKERS.lock().await;
+        self.serve_locked().await
     }
 
-    /// Starts the worker unless it runs or was [ended](Self::end), which the caller may not know yet.
-    async fn replace(&self) -> Result<(), Error> {
-        let ended = ENDED.lock().await;
-        if ended.contains(&self.socket) || UnixStream::connect(&self.socket).await.is_ok() {
+    /// The same for a caller that holds [`WORKERS`].
+    async fn serve_locked(&self) -> Result<(), Error> {
+        if UnixStream::connect(&self.socket).await.is_ok() {
             return Ok(());
         }
         let directory = self.socket.parent().unwrap_or(Path::new("/"));
@@ -127,19 +125,9 @@ impl Served {
         Ok(())
     }
 
-    /// Replaces a worker that dies, until the future is dropped. Reads wait meanwhile.
-    pub async fn keep(&self) -> std::convert::Infallible {
-        loop {
-            sleep(KEEP_INTERVAL).await;
-            if let Err(error) = self.replace().await {
-                tracing::warn!(vmid = self.vmid.get(), error = chain(&error), "cannot serve the backup");
-            }
-        }
-    }
-
     /// Ends the worker, which would keep the repository from being pruned.
     pub async fn end(&self) {
-        ENDED.lock().await.insert(self.socket.clone());
+        let _workers = WORKERS.lock().await;
         let peer = UnixStream::connect(&self.socket).await.and_then(|stream| stream.peer_cred());
         if let Some(pid) = peer.ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0) {
             // It may have ended by itself.
@@ -170,6 +158,8 @@ impl Served {
 }
 
 /// Ends the worker and the protection of the backup that a VM has needed while it had this configuration. Returns a warning.
+///
+/// The configuration without the backup must be committed, or [`revive`] would replace the worker.
 pub async fn release(registry: &Registry, vmid: Vmid, former: &VmConfig) -> Option<String> {
     let released = async {
         let Some(backup) = Served::of(registry, vmid, former).await? else { return Ok(()) };
@@ -181,14 +171,27 @@ pub async fn release(registry: &Registry, vmid: Vmid, former: &VmConfig) -> Opti
 }
 
 /// Replaces the worker of a running VM, if that has died.
-pub async fn revive(registry: &Registry, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+pub async fn revive(registry: &Registry, vmid: Vmid) -> Result<(), Error> {
     for socket in sockets(registry) {
         if served::owner(&socket) == Some(vmid) && UnixStream::connect(socket).await.is_ok() {
             return Ok(());
         }
     }
-    let Some(backup) = Served::of(registry, vmid, config).await? else { return Ok(()) };
-    backup.replace().await
+    // The configuration is read under the lock, so a `release` either has its commit seen here, or ends the new worker.
+    let _workers = WORKERS.lock().await;
+    let config = registry.load_vm_config(vmid).await?.config;
+    let Some(backup) = Served::of(registry, vmid, &config).await? else { return Ok(()) };
+    backup.serve_locked().await
+}
+
+/// Replaces a worker that dies, until the future is dropped. Reads wait meanwhile.
+pub async fn keep(registry: &Registry, vmid: Vmid) -> std::convert::Infallible {
+    loop {
+        sleep(KEEP_INTERVAL).await;
+        if let Err(error) = Box::pin(revive(registry, vmid)).await {
+            tracing::warn!(vmid = vmid.get(), error = chain(&error), "cannot serve the backup");
+        }
+    }
 }
 
 fn sockets(registry: &Registry) -> std::vec::IntoIter<PathBuf> {

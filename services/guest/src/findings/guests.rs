@@ -57,7 +57,7 @@ pub(super) async fn half_restored(guests: &Guests) -> Result<Vec<Finding>, tonic
             if guests.is_running(vmid) {
                 let registry = guests.registry.clone();
                 // A failure shows as the VM's disk errors.
-                tokio::spawn(async move { guestd_backup::served::revive(&registry, vmid, &config).await });
+                tokio::spawn(async move { guestd_backup::served::revive(&registry, vmid).await });
             }
             let reason = format!(
                 "the restore of guest {vmid} is incomplete; it still needs its backup for {}",

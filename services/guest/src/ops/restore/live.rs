@@ -92,7 +92,7 @@ pub(crate) async fn restore(
     let archived = vm::read_config(&opened.header(), vmid, &Trust::Nothing)?;
     let copied = tokio::select! {
         copied = Box::pin(copy_disks(guests, &progress, request, &archived)) => copied,
-        never = served.keep() => match never {},
+        never = served::keep(guests, vmid) => match never {},
     };
     if copied.is_err() {
         progress.warn("the VM keeps its writes and still needs the backup; repeat the command to continue");
