@@ -5,7 +5,7 @@ RBD_TABLES := $(addprefix long-table-rbd-,TPM container)
 DIRECTORY_MODELS := $(addprefix long-model-dir-,1 2 3 4 5)
 KERNEL_MODELS := $(foreach type,lvmthin zfs nfs ceph,$(addprefix long-model-$(type)-,1 2 3 4 5 6))
 LONG_PARTS := $(addprefix long-,docs extended seeds gray services sweep units chaos interop cluster guests replication backups scale upgrade block-storage) \
-    $(TABLES) $(RBD_TABLES) long-storage-moves long-storage-replicas long-storage-backups $(DIRECTORY_MODELS) long-model-librbd long-model-replicas $(KERNEL_MODELS) \
+    $(TABLES) $(RBD_TABLES) long-storage-moves long-storage-replicas long-storage-backups long-storage-pulls $(DIRECTORY_MODELS) long-model-librbd long-model-replicas $(KERNEL_MODELS) \
     $(addprefix long-,kernel browser soak package network host hosts debian-13 bench)
 # Followed by packages, and then by $(IGNORED) and name filters.
 LONG_TEST = $(PART) $(CARGO) test --locked --tests --no-fail-fast
@@ -86,14 +86,18 @@ $(TABLES): long-table-%: deps-system release
 $(RBD_TABLES): long-table-rbd-%: deps-system release
 	$(WITH_RELEASE) QUORATE_TABLE_ROWS=$* $(LONG_KERNEL) long_the_table_holds_for_rbd
 
-long-storage-moves: deps-system build ## Moves, snapshots and migrations between storage types
-	$(LONG_KERNEL) operations:: --skip long_the_table --skip operations::model:: --skip operations::replicat --skip operations::restic::
+long-storage-moves: deps-system build ## Moves, snapshots, clones and migrations between storage types
+	$(LONG_KERNEL) operations:: --skip long_the_table --skip operations::model:: --skip operations::replicat \
+	    --skip operations::restic:: --skip operations::pull::
 
 long-storage-replicas: deps-system build ## Both modes of replication on LVM, LVM-thin and ZFS
 	$(LONG_KERNEL) operations::replicat
 
 long-storage-backups: deps-system build ## A restic storage on NFS and CIFS, and restores from it to those, LVM, LVM-thin and ZFS
 	$(LONG_KERNEL) operations::restic::
+
+long-storage-pulls: deps-system build ## `pvecm pull` of running guests on LVM, LVM-thin and ZFS
+	$(LONG_KERNEL) operations::pull::
 
 long-model-dir: $(DIRECTORY_MODELS) ## 5,000 random guest operations on directories, in parts -1 to -5
 

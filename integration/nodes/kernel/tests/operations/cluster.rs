@@ -73,9 +73,14 @@ impl Cluster {
 
     /// Writes a file of the config store.
     pub(crate) fn put(&self, path: &str, content: &str) {
+        self.put_on(1, path, content);
+    }
+
+    /// The same through this node.
+    pub(crate) fn put_on(&self, node: u8, path: &str, content: &str) {
         let file = self.directory.join("content");
         fs::write(&file, content).expect("the directory is writable");
-        self.on(1, &format!("pvecm cfg put -p {path} {}", file.display()));
+        self.on(node, &format!("pvecm cfg put -p {path} {}", file.display()));
     }
 
     /// Creates a stopped VM on hp1 that counts. `disk` is its storage, with `:0` and any options.

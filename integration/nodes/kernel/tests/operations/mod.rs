@@ -3,7 +3,9 @@
 //! The nodes share this kernel, and so see the same volume groups and pools even where `storage.cfg` calls them local.
 
 mod cluster;
+mod live_clones;
 mod model;
+mod pull;
 mod replicated;
 mod replicated_crash;
 mod replication;
@@ -43,16 +45,27 @@ fn cluster(nodes: u8) -> Cluster {
     start_nodes(nodes)
 }
 
-/// Starts a cluster of this many nodes.
-fn start_nodes(nodes: u8) -> Cluster {
+/// Starts this many nodes, which are in no cluster.
+fn start_separate_nodes(nodes: u8) -> Cluster {
     let cluster = Cluster { program: program("playground"), directory: "/run/nodes".into() };
     // Not through the cluster's own pipes, which the daemons would inherit.
     sh(&format!("modprobe ext4; {} --dir /run/nodes up --nodes {nodes}", cluster.program.display()));
-    cluster.on(1, "pvecm create lab");
+    cluster
+}
+
+/// Makes a node the first member of a cluster.
+fn create_cluster(cluster: &Cluster, node: u8, name: &str) {
+    cluster.on(node, &format!("pvecm create {name}"));
     // Emulated nodes pause for longer than the default timeouts allow.
     let edit = r"s/token: .*/token: 12000\n quorate_fast_detection: no/; s/config_version: /&1/";
-    let conf = sh(&format!("sed '{edit}' /run/nodes/hp1/etc/corosync/corosync.conf"));
-    cluster.put("corosync.conf", &format!("{conf}\n"));
+    let conf = sh(&format!("sed '{edit}' /run/nodes/hp{node}/etc/corosync/corosync.conf"));
+    cluster.put_on(node, "corosync.conf", &format!("{conf}\n"));
+}
+
+/// Starts a cluster of this many nodes.
+fn start_nodes(nodes: u8) -> Cluster {
+    let cluster = start_separate_nodes(nodes);
+    create_cluster(&cluster, 1, "lab");
     let address = cluster.playground("status | awk '$1 == \"hp1\" { print $2 }'").expect("the cluster runs");
     for node in 2..=nodes {
         let token = eventually("hp1 issues a token", || cluster.try_on(1, "pvecm token create"));
