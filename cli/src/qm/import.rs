@@ -17,6 +17,9 @@ use crate::{
     output::{Output, warn},
 };
 
+/// The keys whose product is the number of CPUs. `smp` is the older name of `sockets`.
+const TOPOLOGY: [&str; 3] = ["cores", "sockets", "smp"];
+
 /// Create a VM from an OVA or an OVF descriptor.
 ///
 /// The VM gets the appliance's CPUs, memory, firmware, disks and NICs. A warning names whatever is changed or left behind.
@@ -86,7 +89,7 @@ pub(super) async fn import(args: ImportArgs, client: &Client, out: &mut Output<'
     }
     let mut contents = ContentServiceClient::new(client.channel());
     let mut metadata = contents.get_import_metadata(client.storage_request(request)).await?.into_inner();
-    metadata.entries.retain(|entry| given.set.iter().all(|own| own.key != entry.key));
+    metadata.entries.retain(|entry| !given.set.iter().any(|own| replaces(&own.key, &entry.key)));
     print_warnings(&metadata);
     given.set.splice(..0, metadata.entries);
     let create = given.into_create(MACHINE, args.vmid);
@@ -101,6 +104,12 @@ pub(super) async fn import(args: ImportArgs, client: &Client, out: &mut Output<'
     out.answer(&config, || {
         config.iter().map(|(key, value)| format!("{key}: {}\n", value.replace('\n', "\\n"))).collect()
     })
+}
+
+/// Whether an option replaces a key of the descriptor. The CPU topology is replaced as a whole, because the descriptor's
+/// other factor would multiply the requested number.
+fn replaces(option: &str, key: &str) -> bool {
+    option == key || TOPOLOGY.contains(&option) && TOPOLOGY.contains(&key)
 }
 
 /// Prints the warnings of the node, and one for each NIC without a bridge.

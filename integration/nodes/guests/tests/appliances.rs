@@ -161,3 +161,23 @@ async fn a_bad_package_is_rejected_and_leaves_nothing_behind() {
     refused(node, &["status", "200"], "GUEST_UNKNOWN").await;
     shell(node.root().as_path(), r#"test -z "$(find var/lib/vz/images var/lib/vz/import -type f)""#);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_option_for_the_cpus_replaces_the_whole_topology() {
+    let (lab, samples) = node_with_samples().await;
+    shell(&samples, "sed 's/VirtualQuantity>2</VirtualQuantity>6</' vmware.ovf >six.ovf; touch input.vmdk");
+    for (options, expected) in [
+        ("--memory 64", "cores: 2, sockets: 3"),
+        ("--cores 4", "cores: 4"),
+        ("--sockets 4", "sockets: 4"),
+        ("--smp 4", "smp: 4"),
+        ("--cores 4 --sockets 2", "cores: 4, sockets: 2"),
+    ] {
+        let descriptor = file(&samples, "six.ovf");
+        let words = ["importovf", "200", &descriptor, "local", "--dryrun"];
+        let config = done(lab.node(1), &Vec::from_iter(words.into_iter().chain(options.split(' ')))).await;
+        let is_topology =
+            |line: &&str| ["cores:", "sockets:", "smp:"].iter().any(|key| line.starts_with(key));
+        assert_eq!(Vec::from_iter(config.lines().filter(is_topology)).join(", "), expected, "{options}");
+    }
+}
