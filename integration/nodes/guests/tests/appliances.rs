@@ -181,3 +181,27 @@ async fn an_option_for_the_cpus_replaces_the_whole_topology() {
         assert_eq!(Vec::from_iter(config.lines().filter(is_topology)).join(", "), expected, "{options}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disk_gets_the_capacity_in_its_descriptor_and_is_never_cut() {
+    if !has_qemu() {
+        return;
+    }
+    let (lab, samples) = node_with_samples().await;
+    let node = lab.node(1);
+    fs::write(samples.join("disk.raw"), vec![7; 2 << 20]).expect("written");
+    for (vmid, capacity, format, size) in
+        [("200", 8 << 20, "raw", "8M"), ("201", (8 << 20) - 1, "qcow2", "8M"), ("202", 1 << 20, "raw", "2M")]
+    {
+        shell(
+            &samples,
+            &format!("sed 's/input.vmdk/disk.raw/; s/1073741824/{capacity}/' v0.9.ovf >sized.ovf"),
+        );
+        qm_line(node, &format!("importovf {vmid} {} local --format {format}", file(&samples, "sized.ovf")))
+            .await;
+        let expected = format!("local:{vmid}/vm-{vmid}-disk-0.{format},size={size}");
+        assert_eq!(setting(node, vmid, "sata0").await, expected);
+        // The comparison requires zeroes beyond the end of the smaller image.
+        assert_same_disk(node, vmid, "sata0", &samples.join("disk.raw")).await;
+    }
+}

@@ -102,6 +102,16 @@ impl Package {
         Source::inspect_window(&self.files.path.join(name), window, observe)
     }
 
+    /// The size that the descriptor states for the disk in this file. Its image may be smaller.
+    #[must_use]
+    pub fn capacity(&self, name: &str) -> Option<u64> {
+        let stated = self.plan.disks.iter().filter_map(|disk| match &disk.content {
+            DiskContent::Image { file, bytes } if file == name => *bytes,
+            _ => None,
+        });
+        stated.max()
+    }
+
     /// Checks the structure of the disks in an OVA. Those beside a descriptor are files of their own, which may arrive later.
     pub(crate) fn inspect_members(&self, observe: Observer<'_>) -> Result<(), Error> {
         for name in self.images().filter(|_| self.files.archive.is_some()) {

@@ -32,6 +32,14 @@ use crate::{
     ops::configure::change::change_config,
 };
 
+/// An image that has passed its checks.
+struct Import {
+    image: Source,
+    /// The size of the new disk: the image's, or the capacity in its OVF descriptor if that is larger.
+    disk_bytes: u64,
+    place: Place,
+}
+
 fn is_import(entry: &ConfigEntry) -> bool {
     references::is_disk_key(&entry.key) && property::find(&entry.value, OPTION).is_some()
 }
@@ -71,8 +79,8 @@ pub(crate) async fn check_not_repeated(
             && let Some(storage) = file.strip_suffix(":0")
             && new_volume::has_volume_on(&config, key, storage)
         {
-            let (image, _) = import_source(guests, task, source).await.map_err(Error::about_key(key))?;
-            new_volume::check_size_is_new(&config, key, storage, image.virtual_bytes)?;
+            let import = import_source(guests, task, source).await.map_err(Error::about_key(key))?;
+            new_volume::check_size_is_new(&config, key, storage, import.disk_bytes)?;
         }
     }
     Ok(())
@@ -181,13 +189,18 @@ async fn import_image(
     format: Option<Format>,
 ) -> Result<(VolumeId, u64), Error> {
     guests.storages.check_content(storage, GuestKind::Vm).await?;
-    let (image, place) = import_source(guests, task, source).await?;
+    let Import { image, disk_bytes, place } = import_source(guests, task, source).await?;
     let bytes = image.virtual_bytes;
     let (volume, _) = guests.volumes.allocate_in(&task.operation, storage, bytes, format).await?;
     check_not_migrating(guests, task.operation.vmid()).await?;
     task.progress.log(format!("importing {bytes} bytes to {volume}"));
     place.watch(copy::fill(guests, task, image, &volume, 0)).await??;
-    let bytes = guests.volumes.volume(&volume).await?.virtual_bytes;
+    let mut bytes = guests.volumes.volume(&volume).await?.virtual_bytes;
+    // A larger allocation would not do: on LVM, the part that the copy does not fill holds data of deleted volumes.
+    if bytes < disk_bytes {
+        task.progress.log(format!("growing {volume} to {disk_bytes} bytes, the capacity in its descriptor"));
+        bytes = guests.volumes.grow_volume(&volume, disk_bytes).await?;
+    }
     Ok((volume, bytes))
 }
 
@@ -197,7 +210,7 @@ pub(crate) async fn check_not_migrating(guests: &Guests, vmid: Vmid) -> Result<(
     admit::check(guests, (vmid, GuestKind::Vm), Intent::ReadDisks, Caller::Recovery).await.map(drop)
 }
 
-async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Source, Place), Error> {
+async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<Import, Error> {
     let member = import::split_member(text).map(|(_, member)| member);
     let source = import::outer_source(text).parse::<import::Source>();
     let path = match source.map_err(|why| Error::invalid(OPTION, why.to_string()))? {
@@ -217,7 +230,8 @@ async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Sour
             // Unlike a clone, an import takes no point-in-time view.
             guests.volumes.check_not_running(&volume, true).await?;
             let (storage, image) = guests.volumes.open_volume(&volume).await?;
-            return Ok((Source::of_volume(image), storage.place()));
+            let disk_bytes = image.virtual_bytes;
+            return Ok(Import { image: Source::of_volume(image), disk_bytes, place: storage.place() });
         }
     };
     let cancelled = task.cancelled.clone();
@@ -228,11 +242,20 @@ async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Sour
     let host_path = text.starts_with('/').then(|| PathBuf::from(text));
     let inspect = move || match (member, host_path) {
         // A directory of the host may have the name of the OVA that was unpacked into it.
-        (Some(_), Some(file)) if path.is_dir() => Source::inspect(&file, &mut observe),
-        (Some(member), _) => Package::open(&path)?.disk(&member, &mut observe),
-        (None, _) => Source::inspect(&path, &mut observe),
+        (Some(_), Some(file)) if path.is_dir() => {
+            Source::inspect(&file, &mut observe).map(|image| (image, None))
+        }
+        (Some(member), _) => {
+            let package = Package::open(&path)?;
+            package.disk(&member, &mut observe).map(|image| (image, package.capacity(&member)))
+        }
+        (None, _) => Source::inspect(&path, &mut observe).map(|image| (image, None)),
     };
     let inspected = place.io(move || Ok(inspect()?)).await;
     task.check_cancelled()?;
-    Ok((inspected?, place))
+    let (image, capacity) = inspected?;
+    let disk_bytes = image.virtual_bytes.max(capacity.unwrap_or(0)).checked_next_multiple_of(512);
+    let disk_bytes =
+        disk_bytes.ok_or_else(|| Error::invalid(OPTION, "the capacity in its descriptor is too large"))?;
+    Ok(Import { image, disk_bytes, place })
 }

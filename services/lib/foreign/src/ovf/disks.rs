@@ -36,8 +36,10 @@ pub(super) fn medium(envelope: Node<'_, '_>, disk: Node<'_, '_>) -> Result<Mediu
     let units = attribute(disk, "capacityAllocationUnits").unwrap_or("byte");
     let size = bytes(capacity.unwrap_or_default(), units, &format!("disk '{id}'"));
     match attribute(disk, "fileRef") {
-        // The image itself determines the size.
-        Some(file) => Ok(Medium::Image { file: file_name(envelope, file)?, bytes: size.ok() }),
+        // Without a capacity, the image itself determines the size.
+        Some(file) => {
+            Ok(Medium::Image { file: file_name(envelope, file)?, bytes: capacity.map(|_| size).transpose()? })
+        }
         None => Ok(Medium::Blank { bytes: size? }),
     }
 }

@@ -137,6 +137,7 @@ fn an_unsafe_or_unsupported_descriptor_is_rejected_with_its_cause() {
         (with("<File ", r#"<File ovf:chunkSize="1" "#), "split into chunks"),
         (with("<Disk ", r#"<Disk ovf:parentRef="base" "#), "without snapshots"),
         (with("/disk/vmdisk1", "/disk/other"), "not in the DiskSection"),
+        (with("8589934592", "${unknown}"), "disk 'vmdisk1' has the invalid size"),
         (with("MegaBytes", "byte * 2^99"), "the memory has the invalid size"),
         ("<html/>".to_owned(), "not an OVF descriptor"),
     ]);
