@@ -308,6 +308,34 @@ async fn long_a_vm_of_esxi_with_an_obstacle_is_rejected_by_name_and_keeps_runnin
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "it pulls twice, and retries"]
+async fn long_a_vm_that_another_esxi_host_has_taken_is_neither_pulled_nor_registered_twice() {
+    let Some(esxi) = Esxi::up().await else { return };
+    let names = || Vec::from_iter(esxi.files().into_keys());
+    let (original, entry) = (names(), fs::read(esxi.root.join("inventory/7")).unwrap());
+
+    // The VM migrates while the pull waits for its shutdown.
+    esxi.on_shutdown("rm /inventory/7");
+    esxi.blocked(&[&[NAME], &OPTIONS], "the VM has left this host").await;
+    assert_eq!((esxi.census(), names()), ([0, 0], original.clone()));
+    assert!(!super::has_process(esxi.node(), "100"));
+
+    // The step is interrupted after it has unregistered the VM, and another host starts that before the retry.
+    fs::write(esxi.root.join("inventory/7"), entry).unwrap();
+    fs::write(esxi.root.join("running/7"), "").unwrap();
+    esxi.on_shutdown("");
+    fs::write(esxi.root.join("hooks/unregister"), "cd /vmfs/volumes/data*/web*\ntouch web.vmx.lck\nexit 1\n")
+        .unwrap();
+    esxi.blocked(&[&[NAME], &OPTIONS], "another host may run the VM").await;
+    assert!(esxi.census() == [0, 0] && esxi.in_folder("web.vmx").exists());
+    assert!(!super::has_process(esxi.node(), "100"));
+
+    fs::remove_file(esxi.in_folder("web.vmx.lck")).unwrap();
+    esxi.pull(&[&[NAME, "--undo"]]).await;
+    assert_eq!((esxi.census(), names()), ([1, 1], original));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes"]
 async fn long_a_pull_from_esxi_survives_breaks_at_any_point_and_never_runs_the_vm_twice() {
     let Some(mut esxi) = Esxi::up().await else { return };

@@ -1,12 +1,15 @@
 //! Takes a VM away from the ESXi host, and gives it back.
 //!
 //! 1. The *claim*, a directory `NAME.vmx.pulled-TOKEN`, is created beside the `.vmx` file.
-//! 2. The VM is shut down.
+//! 2. The VM is shut down, and the directory `stopped` in the claim records that.
 //! 3. It is unregistered. ESXi rejects that for a running VM, so nothing can have started it since the shutdown.
 //! 4. The `.vmx` file moves into the claim under another name, so that no host can register the VM.
 //!
 //! Giving it back reverts these steps in the opposite order. Each step is skipped if the host shows that it is done, and
 //! the claim exists for as long as any of them is in effect.
+//!
+//! A VM also leaves the inventory when it moves to another host, so its absence does not prove step 3. A repeated attempt
+//! accepts the absence only if step 2 is recorded, and no host has started the VM since.
 
 use std::time::Duration;
 
@@ -24,6 +27,8 @@ use crate::{Error, Result, source::Ticket};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Moves `$1` to `$2`, unless that is done. It replaces no file.
 const MOVE: &str = r#"[ -e "$2" ] || mv "$1" "$2""#;
+/// Removes those of these empty directories that exist.
+const RELEASE: &str = r#"for path; do [ ! -e "$path" ] || rmdir "$path"; done"#;
 /// Prints 1 or 0 for each path after `$1`. It fails without the directory `$1`, so a lost datastore does not look like a finished undo.
 const EXIST: &str = r#"cd "$1"; shift; for path; do if [ -e "$path" ]; then echo 1; else echo 0; fi; done"#;
 
@@ -55,6 +60,10 @@ pub(super) struct Claim<'a> {
     directory: String,
     /// The path of the `.vmx` file inside the claim.
     hidden: String,
+    /// The directory inside the claim that records the shutdown.
+    stopped: String,
+    /// The file that exists while any host runs the VM.
+    lock: String,
 }
 
 /// The paths that exist.
@@ -62,6 +71,8 @@ struct Presence {
     file: bool,
     directory: bool,
     hidden: bool,
+    stopped: bool,
+    lock: bool,
 }
 
 impl<'a> Claim<'a> {
@@ -71,7 +82,9 @@ impl<'a> Claim<'a> {
         })?;
         let file = state.file.parse().map_err(Error::blocked)?;
         let directory = format!("{file}.pulled-{}", ticket.token);
-        Ok(Self { host, ticket, state, file, hidden: format!("{directory}/vmx"), directory })
+        let (hidden, stopped) = (format!("{directory}/vmx"), format!("{directory}/stopped"));
+        let lock = format!("{file}.lck");
+        Ok(Self { host, ticket, state, file, directory, hidden, stopped, lock })
     }
 
     pub(super) async fn retire(&self) -> Result<Vec<String>> {
@@ -80,9 +93,10 @@ impl<'a> Claim<'a> {
         if let Some(vm) = vm.as_ref().filter(|_| !present.hidden) {
             self.host.0.run(&["mkdir", "-p", &self.directory]).await?;
             warnings.extend(self.stop(vm).await?);
+            self.host.0.run(&["mkdir", "-p", &self.stopped]).await?;
             self.host.change("vmsvc/unregister", &vm.registration.id.to_string()).await?;
-        } else if !present.directory {
-            return Err(self.blocked("the VM is no longer registered on this host"));
+        } else if !self.is_held(&present)? {
+            return Err(self.blocked("the VM has left this host; pull it from the host that has it"));
         }
         self.host.0.script(MOVE, &[self.file.as_str(), &self.hidden]).await?;
         self.check_retired().await.map(|()| warnings)
@@ -115,8 +129,14 @@ impl<'a> Claim<'a> {
                 self.blocked(&format!("it exists, so {} cannot return; move one of them away", self.hidden))
             );
         }
-        self.host.0.script(MOVE, &[&self.hidden, self.file.as_str()]).await?;
+        if present.hidden {
+            self.host.0.script(MOVE, &[&self.hidden, self.file.as_str()]).await?;
+        }
         if self.host.vm_at(&self.file).await?.is_none() {
+            if !self.is_held(&present)? {
+                // It belongs to another host now, so it must not be registered here as well.
+                return self.release().await;
+            }
             self.host.change("solo/registervm", self.file.as_str()).await?;
         }
         let vm = self.host.vm_at(&self.file).await?;
@@ -124,7 +144,23 @@ impl<'a> Claim<'a> {
         if self.ticket.origin.is_running && vm.power == Power::Off {
             self.host.change("vmsvc/power.on", &vm.registration.id.to_string()).await?;
         }
-        self.host.0.run(&["rmdir", &self.directory]).await.map(drop)
+        self.release().await
+    }
+
+    /// Whether a VM that is not registered was unregistered by this attempt. Fails if it may have been started since.
+    fn is_held(&self, present: &Presence) -> Result<bool> {
+        if present.stopped && present.lock && !present.hidden {
+            return Err(self.blocked(&format!(
+                "another host may run the VM, because {} exists. If one does, remove the directory {}; otherwise, remove that file",
+                self.lock, self.directory
+            )));
+        }
+        Ok(present.hidden || present.stopped)
+    }
+
+    /// Removes the claim. That fails if the `.vmx` file is inside.
+    async fn release(&self) -> Result<()> {
+        self.host.0.script(RELEASE, &[&self.stopped, &self.directory]).await.map(drop)
     }
 
     /// Returns a warning if the VM had to be powered off.
@@ -160,9 +196,12 @@ impl<'a> Claim<'a> {
     async fn presence(&self) -> Result<Presence> {
         let file = self.file.as_str();
         let folder = file.rsplit_once('/').map_or(file, |(folder, _)| folder);
-        let output = self.host.0.script(EXIST, &[folder, file, &self.directory, &self.hidden]).await?;
+        let paths = [folder, file, &self.directory, &self.hidden, &self.stopped, &self.lock];
+        let output = self.host.0.script(EXIST, &paths).await?;
         match output.lines().map(|line| line == "1").collect::<Vec<_>>()[..] {
-            [file, directory, hidden] => Ok(Presence { file, directory, hidden }),
+            [file, directory, hidden, stopped, lock] => {
+                Ok(Presence { file, directory, hidden, stopped, lock })
+            }
             _ => Err(self.host.0.failed(format!("unexpected output of a test for files: {output}"))),
         }
     }
