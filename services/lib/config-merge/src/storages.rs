@@ -3,7 +3,10 @@
 //! A storage names directories and devices of this host, or volumes that the source still uses. Each therefore arrives disabled,
 //! and the administrator enables it.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 
 use quorate_formats::{
     guest::volume::is_storage_name,
@@ -27,9 +30,10 @@ pub(crate) fn is_secret(path: &str) -> bool {
     })
 }
 
-/// Whether two definitions name the same volumes, as far as their settings show.
+/// Whether two definitions may name the same volumes. Settings cannot prove that they do, because each host resolves a path,
+/// a volume group or a server's name by itself.
 #[must_use]
-pub fn is_same_place(one: &Storage, other: &Storage) -> bool {
+pub fn may_be_same_place(one: &Storage, other: &Storage) -> bool {
     // The nodes of a Ceph cluster need no `monhost`.
     let monitors = |storage: &Storage| -> Option<BTreeSet<String>> {
         let list = storage.settings.get("monhost")?;
@@ -79,10 +83,13 @@ pub(crate) fn merge(merge: &mut Merge<'_>) -> BTreeSet<String> {
     }
     for storage in theirs.all() {
         let name = &storage.name;
-        let twin = ours.all().iter().find(|own| is_same_place(own, storage));
+        let twin = ours.all().iter().find(|own| may_be_same_place(own, storage));
         let outcome = match (ours.get(name), twin) {
             (Some(own), _) => compare(own, storage),
-            (None, Some(own)) => Err(format!("storage '{}' has the same volumes here", own.name)),
+            (None, Some(own)) => Err(format!(
+                "storage '{}' may have the same volumes here; if it does not, use 'pvesm add'",
+                own.name
+            )),
             (None, None) => add(merge, storage).inspect(|()| added.extend([name.clone()])),
         };
         if let Err(cause) = outcome {
@@ -93,19 +100,28 @@ pub(crate) fn merge(merge: &mut Merge<'_>) -> BTreeSet<String> {
             merge
                 .result
                 .warnings
-                .push(format!("the source also uses storage '{name}': while it is enabled here, {rule}"));
+                .push(format!("the source may also use storage '{name}': while it is enabled here, {rule}"));
         }
     }
     added
 }
 
 fn compare(own: &Storage, theirs: &Storage) -> Result<(), String> {
-    if !is_same_place(own, theirs) {
+    if !may_be_same_place(own, theirs) {
         return Err("another storage has this name here".to_owned());
     }
     let keys = own.settings.keys().chain(theirs.settings.keys()).filter(|key| *key != "disable");
     let keys: Vec<_> = keys.filter(|key| own.settings.get(*key) != theirs.settings.get(*key)).collect();
     if keys.is_empty() { Ok(()) } else { Err(format!("it exists here, and keeps its own {}", listed(keys))) }
+}
+
+/// Whether `HOST` or `HOST:PORT` names the host that uses it.
+fn is_loopback(server: &str) -> bool {
+    let address = server.parse::<SocketAddr>().map(|socket| socket.ip());
+    match address.or_else(|_| server.trim_matches(['[', ']']).parse::<IpAddr>()) {
+        Ok(address) => address.to_canonical().is_loopback(),
+        Err(_) => server.split(['.', ':']).next().is_some_and(|name| name.eq_ignore_ascii_case("localhost")),
+    }
 }
 
 /// Adds a storage with the validation of `pvesm add`.
@@ -115,6 +131,12 @@ fn add(merge: &mut Merge<'_>, storage: &Storage) -> Result<(), String> {
     if kind == StorageKind::Rbd && !storage.settings.contains_key("monhost") {
         return Err("Ceph runs on the source's nodes; add it with 'pvesm add rbd', --monhost and --keyring"
             .to_owned());
+    }
+    let servers = storage.entries().filter(|(key, _)| matches!(*key, "server" | "monhost"));
+    if servers.flat_map(|(_, list)| quorate_formats::syntax::text::list(list)).any(is_loopback) {
+        return Err(
+            "its server has a loopback address, which is another host here; use 'pvesm add'".to_owned()
+        );
     }
     let mut settings = storage.settings.clone();
     settings.insert("disable".to_owned(), "1".to_owned());

@@ -52,7 +52,7 @@ fn storages_arrive_disabled_and_shared_ones_with_their_rule() {
         &report.left_out,
         &[
             "storage 'local': it exists here, and keeps its own content",
-            "storage 'twin': storage 'nas' has the same volumes",
+            "storage 'twin': storage 'nas' may have the same volumes",
             "storage 'taken': another storage has this name",
             "storage 'pbs': storages of the type 'pbs' are not supported",
             "storage 'ceph': Ceph runs on the source's nodes",
@@ -64,6 +64,20 @@ fn storages_arrive_disabled_and_shared_ones_with_their_rule() {
     let storages = StorageConfig::parse(&files[STORAGE_CFG]).unwrap();
     assert!(["san", "smb"].iter().all(|name| !storages.get(name).unwrap().is_for("hp1")));
     assert_eq!(files["priv/storage/smb.pw"], b"password=x\n");
+}
+
+#[test]
+fn a_storage_on_the_loopback_address_of_the_source_is_left_out() {
+    for section in [
+        "nfs: s\n\tserver localhost\n\texport /a\n",
+        "nfs: s\n\tserver ::1\n\texport /a\n",
+        "cifs: s\n\tserver 127.0.0.1\n\tshare vms\n",
+        "rbd: s\n\tmonhost 192.0.2.1 127.0.0.1:3300\n",
+    ] {
+        let (report, _) = merged(&[(STORAGE_CFG, section)], &[]);
+        assert_lines(&report.left_out, &["storage 's': its server has a loopback address"]);
+        assert!(report.files.is_empty());
+    }
 }
 
 #[test]

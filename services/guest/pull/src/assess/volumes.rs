@@ -2,7 +2,7 @@
 
 use quorate_config_merge::{
     content,
-    storages::{is_same_place, sharing_rule},
+    storages::{may_be_same_place, sharing_rule},
 };
 use quorate_formats::{
     guest::{
@@ -130,7 +130,7 @@ impl Storages<'_> {
     /// The storage here that has the same name and volumes as a shared one of the source.
     fn twin(&self, name: &str) -> Option<&Storage> {
         let theirs = self.theirs.get(name).filter(|theirs| theirs.is_shared())?;
-        self.ours.get(name).filter(|ours| ours.is_shared() && is_same_place(ours, theirs))
+        self.ours.get(name).filter(|ours| ours.is_shared() && may_be_same_place(ours, theirs))
     }
 
     /// The storage on which this node reaches the volume itself.
@@ -139,7 +139,7 @@ impl Storages<'_> {
     }
 
     fn is_also_theirs(&self, ours: &Storage) -> bool {
-        self.theirs.all().iter().any(|theirs| theirs.is_shared() && is_same_place(ours, theirs))
+        self.theirs.all().iter().any(|theirs| theirs.is_shared() && may_be_same_place(ours, theirs))
     }
 
     /// Another guest would continue to write to a volume that it shares, and on a shared storage it may be a guest of this cluster.
