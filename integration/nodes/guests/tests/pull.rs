@@ -4,6 +4,7 @@
 
 mod check;
 mod esxi;
+mod shared;
 
 use std::{
     collections::BTreeSet,

@@ -112,7 +112,7 @@ impl Check {
         let (mut subject, mut is_elsewhere) = (None, false);
         if let (Some((source, here)), Some(vmid)) = (&self.files, vmid)
             && let Some(guest) =
-                assess::guest(&Sides { source, here, node: &self.registry.node }, vmid, &self.options)
+                assess::guest(&Sides { source, here, node: &self.registry.node }, vmid, &self.options, &[])
         {
             is_elsewhere = source_files::login_node(source) != Some(guest.source_node.as_str());
             (verdict.name, verdict.node) = (guest.name.unwrap_or_default(), guest.source_node);

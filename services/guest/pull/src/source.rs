@@ -26,6 +26,11 @@ pub trait Source: Send + Sync {
     /// Fails unless the guest is stopped, and still as [`Self::retire`] has left it.
     async fn check_retired(&self, ticket: &Ticket) -> Result<()>;
 
+    /// Fails unless this node sees the retired guest's own volumes wherever they stay in place.
+    async fn check_shared(&self, _: &Registry, _: &Ticket) -> Result<()> {
+        Ok(())
+    }
+
     /// Reverts as much of [`Self::retire`] as has happened, which may be nothing, and starts the guest if it ran before.
     async fn give_back(&self, ticket: &Ticket) -> Result<()>;
 

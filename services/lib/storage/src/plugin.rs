@@ -85,6 +85,8 @@ pub trait Plugin: Debug + Send + Sync {
     }
 
     /// A value that changes when a volume is recreated, but not when it is written or resized, or the host reboots.
+    /// All hosts see the same value on LVM and RBD, and a pull derives it on its source: the LV's UUID, or Ceph's fsid and the
+    /// image's `block_name_prefix` with a blank between them.
     fn identity(&self, volume: &VolumeId) -> Result<String, Error> {
         Err(Error::failed(volume, "its type of storage cannot hold a synchronous replica"))
     }

@@ -22,7 +22,7 @@ use quorate_formats::{
 };
 use quorate_types::{GuestKind, Vmid};
 
-pub(crate) use self::volumes::Volume;
+pub(crate) use self::volumes::{InPlace, Volume};
 use crate::source::Options;
 
 /// The key that names a VM's cloud-init snippets.
@@ -54,6 +54,8 @@ pub(crate) struct Assessment {
     pub(crate) config: VmConfig,
     /// Its attached volumes, without a cloud-init drive.
     pub(crate) volumes: Vec<Volume>,
+    /// The disks and ISO images that stay in place. The files show only that they may be shared, so the caller verifies each.
+    pub(crate) in_place: Vec<InPlace>,
     pub(crate) is_under_ha: bool,
     /// The IDs of its replication jobs.
     pub(crate) replication_jobs: Vec<String>,
@@ -67,15 +69,22 @@ struct Subject<'a> {
     vmid: Vmid,
     /// Its VMID here.
     target: Vmid,
+    /// The keys whose volumes this node does not see, whatever the storages' settings suggest.
+    unshared: &'a [String],
 }
 
-/// Assesses a guest; `None` if the source has none with this VMID.
-pub(crate) fn guest(sides: &Sides<'_>, vmid: Vmid, options: &Options) -> Option<Assessment> {
+/// Assesses a guest; `None` if the source has none with this VMID. The volumes of the keys in `unshared` do not stay in place.
+pub(crate) fn guest(
+    sides: &Sides<'_>,
+    vmid: Vmid,
+    options: &Options,
+    unshared: &[String],
+) -> Option<Assessment> {
     let mut guests =
         sides.source.iter().filter_map(|(path, content)| Some((GuestPath::parse(path)?, content)));
     let (path, file) = guests.find(|(path, _)| path.vmid == vmid)?;
     let target = options.vmid.and_then(|number| Vmid::try_from(number).ok()).unwrap_or(vmid);
-    let subject = Subject { sides: *sides, options, vmid, target };
+    let subject = Subject { sides: *sides, options, vmid, target, unshared };
     let mut guest = Assessment {
         kind: path.kind,
         source_node: path.node.to_owned(),
@@ -85,6 +94,7 @@ pub(crate) fn guest(sides: &Sides<'_>, vmid: Vmid, options: &Options) -> Option<
         needs: BTreeSet::new(),
         config: VmConfig::default(),
         volumes: Vec::new(),
+        in_place: Vec::new(),
         is_under_ha: false,
         replication_jobs: Vec::new(),
     };

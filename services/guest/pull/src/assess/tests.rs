@@ -10,12 +10,26 @@ const VM: &str = "nodes/pve1/qemu-server/100.conf";
 const CONTAINER: &str = "nodes/pve1/lxc/100.conf";
 
 fn assess(source: &[(&str, &str)], here: &[(&str, &str)], options: &Options) -> Assessment {
+    assess_with(source, here, options, &[])
+}
+
+fn assess_with(
+    source: &[(&str, &str)],
+    here: &[(&str, &str)],
+    options: &Options,
+    unshared: &[String],
+) -> Assessment {
     let files = |all: &[(&str, &str)]| -> Files {
         all.iter().map(|(path, text)| ((*path).to_owned(), (*text).into())).collect()
     };
     let source = files(&[&[(STORAGE_CFG, THEIR_STORAGES)], source].concat());
-    guest(&Sides { source: &source, here: &files(here), node: "hp1" }, Vmid::try_from(100).unwrap(), options)
-        .unwrap()
+    guest(
+        &Sides { source: &source, here: &files(here), node: "hp1" },
+        Vmid::try_from(100).unwrap(),
+        options,
+        unshared,
+    )
+    .unwrap()
 }
 
 fn to_local() -> Options {
@@ -84,6 +98,28 @@ fn a_volume_stays_in_place_only_on_the_same_enabled_storage() {
         assert_eq!(with(storage, &to_local()).volumes[0].target.as_deref(), Some("local"));
     }
     assert_eq!(keys(&with(same, &Options { vmid: Some(200), ..Options::default() }).obstacles), ["scsi0"]);
+}
+
+#[test]
+fn whatever_stays_in_place_is_listed_for_verification_and_leaves_if_that_fails() {
+    let nas = "nfs: nas\n\tserver nas\n\texport /a\n\tcontent images,iso\n";
+    let config = "ide2: nas:iso/a.iso,media=cdrom\nscsi0: nas:100/vm-100-disk-0.raw\nscsi1: nas:100/vm-100-disk-1.raw\n";
+    let (source, here) = ([(STORAGE_CFG, nas), (VM, config)], [(STORAGE_CFG, nas)]);
+    let in_place = |guest: &Assessment| {
+        let mut keys = Vec::from_iter(guest.in_place.iter().map(|one| one.key.clone()));
+        keys.sort_unstable();
+        keys
+    };
+    assert_eq!(in_place(&assess(&source, &here, &Options::default())), ["ide2", "scsi0", "scsi1"]);
+
+    let unshared = ["ide2", "scsi1"].map(str::to_owned);
+    let obstacles = assess_with(&source, &here, &Options::default(), &unshared).obstacles;
+    assert_eq!(keys(&obstacles), ["scsi1"]);
+    assert!(obstacles[0].reason.contains("does not have the source's"), "{obstacles:?}");
+    let guest = assess_with(&source, &here, &to_local(), &unshared);
+    assert_eq!(in_place(&guest), ["scsi0"]);
+    assert_eq!(guest.volumes[1].target.as_deref(), Some("local"));
+    assert_eq!(guest.config.get("ide2"), Some("none,media=cdrom"));
 }
 
 #[test]

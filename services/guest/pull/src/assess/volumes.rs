@@ -33,6 +33,16 @@ pub(crate) struct Volume {
     pub(crate) target: Option<String>,
 }
 
+/// A volume on a storage that both clusters seem to share.
+#[derive(Debug, Clone)]
+pub(crate) struct InPlace {
+    /// The key of its line.
+    pub(crate) key: String,
+    pub(crate) volume: VolumeId,
+    /// The source's definition of its storage.
+    pub(crate) storage: Storage,
+}
+
 struct Storages<'a> {
     subject: &'a Subject<'a>,
     theirs: StorageConfig,
@@ -49,7 +59,7 @@ pub(super) fn place(guest: &mut Assessment, subject: &Subject<'_>) -> VmConfig {
     };
     let (theirs, ours) = (parse(subject.sides.source, "on the source"), parse(subject.sides.here, "here"));
     let storages = Storages { subject, theirs, ours };
-    for iso in references::eject_isos(&mut guest.config, |iso| storages.in_place(iso).is_some()) {
+    for iso in references::eject_isos(&mut guest.config, |iso| storages.candidate(iso).is_some()) {
         guest
             .note(&iso.key, format!("the drive is empty here, since '{}' is not copied", excerpt(&iso.text)));
     }
@@ -61,6 +71,9 @@ pub(super) fn place(guest: &mut Assessment, subject: &Subject<'_>) -> VmConfig {
                 key,
                 format!("'{}' is a path of the host, and is not copied", excerpt(&reference.text)),
             );
+        }
+        if reference.target == Target::Iso {
+            guest.in_place.extend(storages.candidate(reference));
         }
         let Some(volume) = reference.volume() else { continue };
         let line = guest.config.get(key).unwrap_or_default().to_owned();
@@ -100,7 +113,9 @@ pub(super) fn place(guest: &mut Assessment, subject: &Subject<'_>) -> VmConfig {
         } else if let Some(base) = volume.base() {
             guest.note(key, format!("it still depends on '{base}', so the source must keep that template"));
         }
+        // A cloud-init drive is generated here, so it does not matter what its volume holds.
         if !reference.is_cloudinit() {
+            guest.in_place.extend(storages.candidate(reference).filter(|_| copy.is_none()));
             let size = property::find(&line, "size").and_then(property::size);
             let target = copy.map(|_| storage.name.clone());
             guest.volumes.push(Volume { key: key.clone(), source: volume.clone(), size, target });
@@ -127,15 +142,22 @@ fn format(kind: GuestKind, key: &str, volume: &VolumeId, storage: &Storage) -> F
 }
 
 impl Storages<'_> {
-    /// The storage here that has the same name and volumes as a shared one of the source.
+    /// The storage here that has the same name as a shared one of the source, and may have its volumes.
     fn twin(&self, name: &str) -> Option<&Storage> {
         let theirs = self.theirs.get(name).filter(|theirs| theirs.is_shared())?;
         self.ours.get(name).filter(|ours| ours.is_shared() && may_be_same_place(ours, theirs))
     }
 
-    /// The storage on which this node reaches the volume itself.
+    /// The storage on which this node seems to reach the volume itself.
     fn in_place(&self, reference: &Reference) -> Option<&Storage> {
-        self.twin(reference.storage()?).filter(|storage| storage.is_for(self.subject.sides.node))
+        let Subject { sides, unshared, .. } = self.subject;
+        self.twin(reference.storage()?)
+            .filter(|storage| storage.is_for(sides.node) && !unshared.contains(&reference.key))
+    }
+
+    fn candidate(&self, reference: &Reference) -> Option<InPlace> {
+        let storage = self.theirs.get(&self.in_place(reference)?.name)?.clone();
+        Some(InPlace { key: reference.key.clone(), volume: reference.text.parse().ok()?, storage })
     }
 
     fn is_also_theirs(&self, ours: &Storage) -> bool {
@@ -176,6 +198,9 @@ impl Storages<'_> {
             self.theirs.get(origin).ok_or_else(|| format!("the source has no storage '{origin}'"))?;
         if chosen.is_none() && theirs.is_shared() {
             return Err(match self.twin(origin) {
+                Some(_) if self.subject.unshared.contains(&reference.key) => format!(
+                    "storage '{origin}' here does not have the source's '{volume}'; attach the same storage, or copy the volume with --storage"
+                ),
                 Some(twin) => format!(
                     "the shared storage '{origin}' is not enabled for this node; enable it ({}), or copy the volume with --storage",
                     sharing_rule(twin)

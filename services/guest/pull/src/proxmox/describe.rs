@@ -11,7 +11,7 @@ use quorate_formats::{
 use quorate_types::{GuestKind, Vmid};
 use serde::Deserialize;
 
-use super::State;
+use super::{State, shared::SharedVolume};
 use crate::{
     Error, Result,
     assess::{self, Assessment, Sides, Volume},
@@ -37,14 +37,18 @@ struct Listed {
 pub(super) async fn guest(ssh: &Ssh, registry: &Registry, name: &str, options: &Options) -> Result<Guest> {
     let vmid: Vmid = name.parse().map_err(|_| Error::blocked("expected a VMID"))?;
     let (source, here) = (source_files::read(ssh).await?, source_files::here(&registry.store).await?);
-    let assessed =
-        assess::guest(&Sides { source: &source, here: &here, node: &registry.node }, vmid, options);
-    let guest = assessed.ok_or_else(|| Error::blocked(format!("{} has no such guest", ssh.host())))?;
+    let sides = Sides { source: &source, here: &here, node: &registry.node };
+    let unknown = || Error::blocked(format!("{} has no such guest", ssh.host()));
+    let mut guest = assess::guest(&sides, vmid, options, &[]).ok_or_else(unknown)?;
     if source_files::login_node(&source) != Some(&guest.source_node) {
         return Err(Error::blocked(format!(
             "it is on node '{}'; pull it from there",
             printable(&guest.source_node)
         )));
+    }
+    let (shared, unshared) = verify(ssh, registry, &guest).await?;
+    if !unshared.is_empty() {
+        guest = assess::guest(&sides, vmid, options, &unshared).ok_or_else(unknown)?;
     }
     let sentence = |finding: &Finding| printable(&format!("{}: {}", finding.key, finding.reason));
     let text = |path: &str| String::from_utf8_lossy(source.get(path).map_or(&[], Vec::as_slice)).into_owned();
@@ -57,14 +61,7 @@ pub(super) async fn guest(ssh: &Ssh, registry: &Registry, name: &str, options: &
     for volume in &guest.volumes {
         match &volume.target {
             Some(storage) => disks.push(disk(ssh, vmid, volume, storage).await?),
-            None => {
-                let Volume { key, source, .. } = volume;
-                let missing = |error| {
-                    Error::blocked(format!("{key}: its shared storage lacks it here: {}", chain(&error)))
-                };
-                registry.volumes.volume(source).await.map_err(missing)?;
-                notes.push(format!("{key}: {source} is shared, and stays in place"));
-            }
+            None => notes.push(format!("{}: {} is shared, and stays in place", volume.key, volume.source)),
         }
     }
     check_sizes(disks.iter().map(|disk| disk.bytes))?;
@@ -73,9 +70,42 @@ pub(super) async fn guest(ssh: &Ssh, registry: &Registry, name: &str, options: &
         status if status.starts_with("status: ") => true,
         other => return Err(ssh.failed(format!("unexpected status of guest {vmid}: {other}"))),
     };
-    let state = serde_json::to_value(state(&source, &guest, vmid, config)).map_err(Error::blocked)?;
+    let state = serde_json::to_value(state(&source, &guest, vmid, config, shared)).map_err(Error::blocked)?;
     let origin = Origin { is_running, state };
     Ok(Guest { vmid: Some(vmid), kind: guest.kind, config: guest.config, disks, notes, origin })
+}
+
+/// Of the volumes that are to stay in place, those that both hosts see, and the keys of the others.
+async fn verify(
+    ssh: &Ssh,
+    registry: &Registry,
+    guest: &Assessment,
+) -> Result<(Vec<SharedVolume>, Vec<String>)> {
+    let (mut shared, mut unshared) = (Vec::new(), Vec::new());
+    for candidate in guest.in_place.iter().filter(|_| guest.obstacles.is_empty()) {
+        let explained = |error: Error| {
+            let explain = |cause: &str| {
+                format!(
+                    "{}: cannot verify that both hosts see {}: {cause}; correct that, or disable storage '{}' here and use --storage",
+                    candidate.key,
+                    candidate.volume,
+                    candidate.volume.storage()
+                )
+            };
+            match error {
+                Error::Source { host, cause } => Error::Source { host, cause: explain(&cause) },
+                Error::Registry(_) => Error::blocked(explain(&chain(&error))),
+                Error::Unreachable { .. } | Error::Rejected { .. } => error,
+            }
+        };
+        let volume = SharedVolume::locate(ssh, candidate).await.map_err(explained)?;
+        if volume.is_seen_by_both(ssh, registry).await.map_err(explained)? {
+            shared.push(volume);
+        } else {
+            unshared.push(volume.key);
+        }
+    }
+    Ok((shared, unshared))
 }
 
 fn check_sizes(sizes: impl Iterator<Item = u64>) -> Result<()> {
@@ -132,7 +162,7 @@ async fn disk(ssh: &Ssh, vmid: Vmid, volume: &Volume, storage: &str) -> Result<D
 }
 
 /// What is changed besides the guest's configuration, as it is now. The assessment has checked the syntax of both files.
-fn state(source: &Files, guest: &Assessment, vmid: Vmid, config: String) -> State {
+fn state(source: &Files, guest: &Assessment, vmid: Vmid, config: String, shared: Vec<SharedVolume>) -> State {
     let sections = |path: &str| {
         let text = String::from_utf8_lossy(source.get(path).map_or(&[], Vec::as_slice));
         Vec::from_iter(section::parse(&text).iter().flat_map(|parsed| parsed.iter().cloned()))
@@ -147,6 +177,7 @@ fn state(source: &Files, guest: &Assessment, vmid: Vmid, config: String) -> Stat
         config,
         ha_state: ha_state.filter(|state| guest.is_under_ha && state != "ignored").unwrap_or_default(),
         replication_jobs: jobs.into_iter().map(|job| job.name).collect(),
+        shared,
     }
 }
 

@@ -3,11 +3,13 @@
 //! | file | holds |
 //! |---|---|
 //! | `describe.rs` | the guest and its volumes |
+//! | `shared.rs`, `identify.sh` | the evidence that both hosts see the same volume |
 //! | `guest.sh` | its retirement and its return |
 //! | `disks.rs`, `send_disk.py` | both ends of a disk's copy |
 
 mod describe;
 mod disks;
+mod shared;
 
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use guestd_registry::Registry;
 use quorate_formats::guest::{VmConfig, references};
 use serde::{Deserialize, Serialize};
 
+use self::shared::SharedVolume;
 use crate::{
     Error, Result,
     sink::Sink,
@@ -39,6 +42,9 @@ struct State {
     ha_state: String,
     /// The IDs of its enabled replication jobs.
     replication_jobs: Vec<String>,
+    /// The volumes that stay in place.
+    #[serde(default)]
+    shared: Vec<SharedVolume>,
 }
 
 impl State {
@@ -103,6 +109,18 @@ impl Source for Proxmox {
                 self.0.host()
             ))),
         }
+    }
+
+    async fn check_shared(&self, registry: &Registry, ticket: &Ticket) -> Result<()> {
+        for volume in State::of(ticket)?.shared {
+            if !volume.is_seen_by_both(&self.0, registry).await? {
+                return Err(Error::blocked(format!(
+                    "{}: the volume here is not the source's; attach the same storage, or use '--undo' and copy it with --storage",
+                    volume.key
+                )));
+            }
+        }
+        Ok(())
     }
 
     async fn give_back(&self, ticket: &Ticket) -> Result<()> {

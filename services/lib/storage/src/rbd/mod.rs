@@ -213,6 +213,14 @@ impl Plugin for Rbd {
         self.client.run(volume, tool).map(drop)
     }
 
+    fn identity(&self, volume: &VolumeId) -> Result<String, Error> {
+        // The prefix contains the image's ID. A mirror of the image is in a cluster with another fsid.
+        let (info, cluster) = (self.info(volume, None)?, self.client.ask_monitors(&["fsid"])?);
+        let parts = cluster["fsid"].as_str().zip(info["block_name_prefix"].as_str());
+        let (fsid, prefix) = parts.ok_or_else(|| Error::failed(volume, "Ceph reports no ID for it"))?;
+        Ok(format!("{fsid} {prefix}"))
+    }
+
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error> {
         self.create(name, |volume| {
             Ok(self.on_image(&["create"], volume, None)?.option("--size", mebibytes(bytes)))
