@@ -11,7 +11,7 @@ use std::{
     path::PathBuf,
 };
 
-use nix::fcntl::{FallocateFlags, fallocate};
+use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use quorate_formats::guest::volume::{Access, Format};
 use quorate_storage::Image;
 
@@ -25,6 +25,8 @@ pub(super) const BLOCK: usize = 64 << 10;
 pub(super) static ZEROES: [u8; BLOCK] = [0; BLOCK];
 /// Adjacent data is collected up to this size before it is sent to an export.
 const BATCH_BYTES: usize = 1 << 20;
+/// The write-back of a file or device is started after this much data, so that the final flush is short.
+const WRITE_BACK_BYTES: u64 = 8 << 20;
 
 /// A new volume.
 pub struct Target {
@@ -41,6 +43,24 @@ pub struct DiskWriter {
     output: Output,
     /// The part that may still hold a former volume's data.
     stale: Range<u64>,
+    write_back: WriteBack,
+}
+
+/// The writes to the page cache whose write-back has not been started.
+#[derive(Default)]
+struct WriteBack {
+    /// It includes them all.
+    span: Range<u64>,
+    bytes: u64,
+}
+
+impl WriteBack {
+    /// Counts a write, and returns the range whose write-back is due.
+    fn add(&mut self, offset: u64, bytes: u64) -> Option<Range<u64>> {
+        let Range { start, end } = if self.bytes == 0 { offset..offset } else { self.span.clone() };
+        *self = Self { span: start.min(offset)..end.max(offset + bytes), bytes: self.bytes + bytes };
+        (self.bytes >= WRITE_BACK_BYTES).then(|| std::mem::take(self).span)
+    }
 }
 
 enum Output {
@@ -100,7 +120,11 @@ impl DiskWriter {
             let disk = Batches { pipeline: disk.pipeline(), data: Vec::new(), offset: 0 };
             Output::Export { disk, _server: server }
         };
-        Ok(Self { output, stale: 0..if is_zeroed { 0 } else { image.virtual_bytes } })
+        Ok(Self {
+            output,
+            stale: 0..if is_zeroed { 0 } else { image.virtual_bytes },
+            write_back: WriteBack::default(),
+        })
     }
 
     /// Opens a volume of which some parts are to be [overwritten](Self::overwrite). [`Self::write`] is for those that read as zeroes.
@@ -111,15 +135,17 @@ impl DiskWriter {
         }
         let file = OpenOptions::new().read(true).write(true).open(path);
         let file = file.and_then(quorate_storage::write_cache::bypass).map_err(failed)?;
-        Ok(Self { output: Output::Device(file), stale: 0..0 })
+        Ok(Self { output: Output::Device(file), stale: 0..0, write_back: WriteBack::default() })
     }
 
     /// Replaces a part that may have data, also from an earlier call.
     pub fn overwrite(&mut self, offset: u64, data: &[u8]) -> Result<(), NbdError> {
         match &mut self.output {
-            Output::Device(device) => overwrite(device, offset, data).map_err(failed),
-            Output::Export { disk, .. } => disk.overwrite(offset, data),
+            Output::Device(device) => overwrite(device, offset, data).map_err(failed)?,
+            Output::Export { disk, .. } => disk.overwrite(offset, data)?,
         }
+        self.start_write_back(offset, data);
+        Ok(())
     }
 
     /// Writes at any offset. Ascending offsets are the fastest. A failure may be returned only by a later call.
@@ -131,6 +157,7 @@ impl DiskWriter {
                 Output::Device(device) => device.write_all_at(run, offset).map_err(failed)?,
                 Output::Export { disk, .. } => disk.write(offset, run)?,
             }
+            self.start_write_back(offset, run);
         }
         Ok(())
     }
@@ -141,6 +168,16 @@ impl DiskWriter {
         match &mut self.output {
             Output::Device(device) => device.sync_all().map_err(failed),
             Output::Export { disk, .. } => disk.flush(),
+        }
+    }
+
+    fn start_write_back(&mut self, offset: u64, written: &[u8]) {
+        if let Output::Device(device) = &self.output
+            && let Some(due) = self.write_back.add(offset, written.len() as u64)
+        {
+            // Linux starts to write the dirty pages, and keeps them. `finish` reports a failure.
+            let (offset, length) = (due.start.cast_signed(), (due.end - due.start).cast_signed());
+            let _ = posix_fadvise(device, offset, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
         }
     }
 
@@ -225,6 +262,13 @@ mod tests {
     use super::*;
 
     const BYTES: usize = 16 * BLOCK;
+
+    #[test]
+    fn a_write_back_covers_the_writes_since_the_last_one() {
+        let (mut write_back, half) = (WriteBack::default(), WRITE_BACK_BYTES / 2);
+        let due = [9, 3, 20, 21].map(|place| write_back.add(place * half, half));
+        assert_eq!(due, [None, Some(3 * half..10 * half), None, Some(20 * half..22 * half)]);
+    }
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
