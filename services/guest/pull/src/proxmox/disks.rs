@@ -2,7 +2,7 @@
 
 use std::{io::Read as _, process::Command};
 
-use guestd_replication::compare::BLOCK;
+use guestd_replication::compare::{BLOCK, Hash, ZEROES};
 use pull_core::frame::{Content, Decoder, HEADER_BYTES};
 use quorate_program::{NO_DEADLINE, Program};
 
@@ -24,7 +24,7 @@ pub(super) fn read(ssh: &Ssh, disk: &Disk, sink: &mut Sink) -> Result<()> {
     let script = include_str!("send_disk.py");
     let words =
         ["python3", "-I", "-c", script, &disk.location, disk.format.name(), &total, &block, &is_final];
-    let mut stream = ssh.stream(&words, sink.hashes().concat())?;
+    let mut stream = ssh.stream(&words, entries(sink.hashes()))?;
     let (mut decoder, mut buffer) = (Decoder::new(sink.bytes(), BLOCK), vec![0; BLOCK as usize]);
     let truncated = || ssh.exited(None, "it was closed before the end of a disk");
     while !decoder.is_complete() {
@@ -48,6 +48,16 @@ pub(super) fn read(ssh: &Ssh, disk: &Disk, sink: &mut Sink) -> Result<()> {
     }
     stream.finish()?;
     if decoder.is_complete() { Ok(()) } else { Err(truncated()) }
+}
+
+/// The input of `send_disk.py`, in which holes take no space.
+fn entries(hashes: &[Hash]) -> Vec<u8> {
+    let mut entries = Vec::new();
+    for (index, hash) in (0_u32..).zip(hashes).filter(|(_, hash)| **hash != ZEROES) {
+        entries.extend_from_slice(&index.to_be_bytes());
+        entries.extend_from_slice(hash);
+    }
+    entries
 }
 
 /// Blocking. The last pass compares the contents, because a write need not change a file's size or time.
@@ -94,5 +104,25 @@ pub(super) fn read_files(ssh: &Ssh, disk: &Disk, files: &Files) -> Result<()> {
         }
         Some(127) => Err(Error::blocked("rsync is missing; install the package rsync on both hosts")),
         code => Err(ssh.exited(code, &output.stderr)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_hashes_of_blocks_with_data_are_sent() {
+        assert_eq!(
+            entries(&[ZEROES, ZEROES, [7; 32], ZEROES]),
+            [&[0_u8, 0, 0, 2][..], &[7; 32][..]].concat()
+        );
+    }
+
+    #[test]
+    fn the_sender_passes_its_tests() {
+        let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/src/proxmox/test_send_disk.py");
+        let output = Command::new("python3").args(["-B", tests]).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 }

@@ -1,0 +1,75 @@
+"""Tests send_disk.py. LVM and the kernel's rbd devices are mocked."""
+
+import hashlib
+import struct
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+from unittest import mock
+
+import send_disk
+
+BLOCK = 1 << 20
+
+
+def frame(kind: bytes, count: int) -> bytes:
+    return struct.pack(">cI", kind, count)
+
+
+class Sender(unittest.TestCase):
+    def setUp(self) -> None:
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def test_only_the_blocks_that_differ_are_sent(self) -> None:
+        disk, one, two = self.directory / "disk", b"1" * BLOCK, b"2" * BLOCK
+        with disk.open("wb") as file:
+            file.seek(2 * BLOCK)
+            file.write(one + two + one + bytes(BLOCK))
+            file.truncate(100 * BLOCK)
+        hashes = b"".join(struct.pack(">I", index) + hashlib.sha256(one).digest() for index in (0, 2, 3, 5, 50))
+        frames = [frame(b"Z", 2), frame(b"S", 1), frame(b"D", 1), two, frame(b"D", 1), one, frame(b"Z", 95)]
+        command = [sys.executable, send_disk.__file__, str(disk), "raw", str(100 * BLOCK), str(BLOCK)]
+        for is_final in "01":
+            sent = subprocess.run([*command, is_final], input=hashes, check=True, capture_output=True).stdout
+            self.assertTrue(sent == b"".join(frames), is_final)
+        # sendfile fails with EINVAL for a file that is opened for appending.
+        output = self.directory / "output"
+        with output.open("ab") as file:
+            subprocess.run([*command, "0"], input=hashes, check=True, stdout=file)
+        self.assertTrue(output.read_bytes() == b"".join(frames))
+
+    def test_a_volume_that_was_inactive_is_deactivated_even_after_a_failure(self) -> None:
+        path = "/dev/no-such-group/disk"
+        for is_active, expected in (False, [["lvchange", "-ay", "-K", path], ["lvchange", "-an", path]]), (True, []):
+            with (
+                mock.patch("sys.argv", ["", path, "raw", "1", "1", "0"]),
+                mock.patch("sys.stdin", **{"buffer.read.return_value": b""}),
+                mock.patch("os.path.exists", return_value=is_active),
+                mock.patch("subprocess.run") as run,
+                self.assertRaisesRegex(SystemExit, "cannot read"),
+            ):
+                send_disk.main()
+            self.assertEqual([call.args[0] for call in run.call_args_list], expected)
+
+    def test_the_last_pass_waits_until_an_rbd_image_is_unmounted(self) -> None:
+        for number, names in enumerate([("pool", "", "other"), ("pool", "space", "disk"), ("pool", "", "disk")]):
+            (self.directory / str(number)).mkdir()
+            for part, name in zip(("pool", "pool_ns", "name"), names, strict=True):
+                (self.directory / str(number) / part).write_text(f"{name}\n")
+        for image, device in ("pool/space/disk", "/dev/rbd1"), ("pool/disk", "/dev/rbd2"):
+            with (
+                mock.patch("sys.argv", ["", f"rbd:{image}:conf=/etc/ceph.conf", "raw", "1", "1", "1"]),
+                mock.patch("sys.stdin", **{"buffer.read.return_value": b""}),
+                mock.patch("send_disk.RBD_DEVICES", self.directory),
+                mock.patch("send_disk.is_held", side_effect=[True, True, False]) as is_held,
+                mock.patch("send_disk.open_image", side_effect=OSError("opened")),
+                self.assertRaisesRegex(SystemExit, "opened"),
+            ):
+                send_disk.main()
+            self.assertEqual(is_held.call_args_list, [mock.call(device)] * 3)
+
+
+if __name__ == "__main__":
+    unittest.main()
