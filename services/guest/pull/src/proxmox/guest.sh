@@ -35,6 +35,11 @@ observe_status() {
     status=$("$tool" status "$vmid")
 }
 
+read_digest() {
+    digest=$(pvesh get "/nodes/localhost/$api/$vmid/config" --output-format json)
+    digest=$(printf '%s\n' "$digest" | sed -n 's/.*"digest" *: *"\([0-9a-f]*\)".*/\1/p')
+}
+
 replace() {
     cat >"$1.tmp.pull"
     mv "$1.tmp.pull" "$1"
@@ -62,6 +67,9 @@ retire() {
                 sleep 1
             done
         fi
+        # pvesh takes about a second, so the guest waits for it only if the shutdown changes the configuration.
+        read_digest
+        before=$text
         began=$(date +%s)
         if ! run "$tool" shutdown "$vmid" --timeout "$1" --forceStop "$2"; then
             observe_status
@@ -71,9 +79,11 @@ retire() {
                 return
             fi
         fi
-        digest=$(pvesh get "/nodes/localhost/$api/$vmid/config" --output-format json)
-        digest=$(printf '%s\n' "$digest" | sed -n 's/.*"digest" *: *"\([0-9a-f]*\)".*/\1/p')
         observe
+        if [ "$text" != "$before" ]; then
+            read_digest
+            observe
+        fi
         mkdir -p "${saved%/*}"
         printf '%s\n' "$text" | replace "$saved"
         # This waits for a start in progress, and fails if the guest has another lock or has changed since it was saved.

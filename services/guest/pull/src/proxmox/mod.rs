@@ -161,6 +161,16 @@ fn changes(described: &str, last: &str) -> Result<Vec<String>> {
 mod tests {
     use super::*;
 
+    /// The files of a source that has VM 100.
+    fn source_root() -> tempfile::TempDir {
+        let root = tempfile::tempdir().unwrap();
+        for directory in ["run", "etc/pve/qemu-server"] {
+            std::fs::create_dir_all(root.path().join(directory)).unwrap();
+        }
+        std::fs::write(root.path().join("etc/pve/qemu-server/100.conf"), "memory: 64\n").unwrap();
+        root
+    }
+
     #[test]
     fn a_setting_that_changes_during_the_shutdown_is_reported_and_a_disk_stops_the_pull() {
         let config = "memory: 64\nscsi0: a:vm-100-disk-0,size=1G\n";
@@ -171,12 +181,32 @@ mod tests {
     }
 
     #[test]
-    fn a_retirement_that_comes_after_the_return_leaves_the_guest_alone() {
-        let root = tempfile::tempdir().unwrap();
-        for directory in ["run", "etc/pve/qemu-server"] {
-            std::fs::create_dir_all(root.path().join(directory)).unwrap();
+    fn the_digest_is_read_during_the_downtime_only_if_the_configuration_has_changed() {
+        let stand_ins = r#"
+            qm() {
+                echo "$1" >&2
+                [ "$1" != shutdown ] || printf %s "$PENDING" >>"$config"
+                [ "$1" != set ] || [ "$8" = "$(sha1sum <"$config" | cut -c-40)" ] || exit 1
+                echo 'status: stopped'
+            }
+            pvesh() { echo pvesh >&2; printf '{"digest":"%s"}' "$(sha1sum <"$config" | cut -c-40)"; }"#;
+        let script = [stand_ins, include_str!("guest.sh")].join("\n");
+        for (pending, commands) in
+            [("", "pvesh\nshutdown\nset\nstatus\n"), ("cores: 2\n", "pvesh\nshutdown\npvesh\nset\nstatus\n")]
+        {
+            let root = source_root();
+            let words = ["-ec", script.as_str(), "sh", "retire", "qm", "100", "f00d", "", "", "1", "0"];
+            let mut shell = std::process::Command::new("sh");
+            let ran =
+                shell.args(words).env("QUORATE_ROOT", root.path()).env("PENDING", pending).output().unwrap();
+            assert_eq!(String::from_utf8_lossy(&ran.stderr), commands);
+            assert_eq!(String::from_utf8_lossy(&ran.stdout), format!("retired\nmemory: 64\n{pending}"));
         }
-        std::fs::write(root.path().join("etc/pve/qemu-server/100.conf"), "memory: 64\n").unwrap();
+    }
+
+    #[test]
+    fn a_retirement_that_comes_after_the_return_leaves_the_guest_alone() {
+        let root = source_root();
         let stand_in = r#"qm() { echo "$1" >&2; echo 'status: running'; }"#;
         let script = [stand_in, include_str!("guest.sh")].join("\n");
         let act = |action: &str| {
