@@ -206,6 +206,7 @@ async fn a_vm_that_writes_moves_in_across_a_broken_connection_and_is_given_back(
     let (log, ()) = tokio::join!(sides.pull(&line), cut);
 
     assert!(log.contains("retrying") && log.contains("guest 100 is here (downtime"), "{log}");
+    assert!(log.contains("steps of the downtime: shutdown "), "{log}");
     check_writer(here, "100", &mut console).await;
     run_ok(here, "qemu-img", &["compare", "-U", &qcow2(source), &qcow2(here)]).await;
     assert!(fs::metadata(qcow2(here)).unwrap().blocks() * 512 < 8 << 20, "holes stay holes");

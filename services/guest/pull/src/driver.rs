@@ -147,6 +147,7 @@ impl Pulls {
             stored,
             hashes,
             down_since: None,
+            laps: Vec::new(),
             downtime: Duration::ZERO,
         };
         let mut failures = Vec::new();

@@ -36,6 +36,8 @@ pub(crate) struct Executor<'a> {
     pub(crate) hashes: Hashes,
     /// When this run has asked for the shutdown.
     pub(crate) down_since: Option<Instant>,
+    /// The steps that have ended since then, each with the downtime until its end.
+    pub(crate) laps: Vec<(&'static str, Duration)>,
     pub(crate) downtime: Duration,
 }
 
@@ -44,16 +46,24 @@ impl Executor<'_> {
         match step {
             Step::Copy => self.copy().await,
             Step::Prepare => self.prepare().await,
-            Step::Retire => self.retire().await,
-            Step::CopyRest => self.pass(true).await,
-            Step::CheckRetired => self.source.check_retired(&self.switch()?.ticket).await,
-            Step::Arrive => self.arrive().await,
+            Step::Retire => self.retire().await.map(|()| self.lap("shutdown")),
+            Step::CopyRest => self.pass(true).await.map(|()| self.lap("difference")),
+            Step::CheckRetired => {
+                self.source.check_retired(&self.switch()?.ticket).await?;
+                self.lap("check");
+                Ok(())
+            }
+            Step::Arrive => self.arrive().await.map(|()| self.lap("arrival")),
             Step::Start => self.start().await,
             Step::Withdraw => self.withdraw().await,
             Step::GiveBack => self.give_back().await,
             Step::Discard => self.discard().await,
             Step::Enter(phase) => self.store(self.entering(phase)).await,
         }
+    }
+
+    fn lap(&mut self, name: &'static str) {
+        self.laps.extend(self.down_since.map(|since| (name, since.elapsed())));
     }
 
     async fn copy(&mut self) -> Result<()> {
@@ -132,8 +142,12 @@ impl Executor<'_> {
     async fn start(&mut self) -> Result<()> {
         if self.switch()?.ticket.origin.is_running && self.is_same_guest().await? {
             self.host.start(self.stored.vmid).await?;
-            self.downtime = self.down_since.map(|since| since.elapsed()).unwrap_or_default();
+            self.lap("start");
             self.progress.log("started here");
+            if let Some(&(_, downtime)) = self.laps.last() {
+                self.downtime = downtime;
+                self.progress.log(format!("steps of the downtime: {}", durations(&self.laps)));
+            }
         }
         Ok(())
     }
@@ -170,6 +184,7 @@ impl Executor<'_> {
         }
         self.source.give_back(&self.switch()?.ticket).await?;
         self.down_since = None;
+        self.laps.clear();
         self.progress.log("the source has the original back");
         Ok(())
     }
@@ -229,5 +244,26 @@ impl Executor<'_> {
 
     async fn store(&self, transaction: Transaction) -> Result<()> {
         Ok(self.registry.store.transact(transaction).await.map(drop)?)
+    }
+}
+
+/// The time that each step has taken, from the times of their ends.
+fn durations(laps: &[(&str, Duration)]) -> String {
+    let (mut parts, mut start) = (Vec::new(), Duration::ZERO);
+    for &(name, end) in laps {
+        parts.push(format!("{name} {:.2} s", end.saturating_sub(start).as_secs_f64()));
+        start = end;
+    }
+    parts.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_steps_add_up_to_the_downtime() {
+        let laps = [("shutdown", Duration::from_millis(500)), ("start", Duration::from_millis(1750))];
+        assert_eq!(durations(&laps), "shutdown 0.50 s, start 1.25 s");
     }
 }

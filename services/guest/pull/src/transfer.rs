@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use guest_core::container::IdMap;
 use guestd_backup::Throttle;
 use guestd_container::stage::{self, Located, Stage};
@@ -26,6 +27,9 @@ use crate::{
     sink::{Pass, Sink},
     source::{Disk, Files, Source},
 };
+
+/// The most disks in a last pass at once. sshd drops connections while ten others are logging in.
+const PARALLEL_MAX: usize = 4;
 
 /// The hashes of the copies that have not been written since, by their keys.
 pub(crate) type Hashes = BTreeMap<String, Vec<Hash>>;
@@ -78,20 +82,46 @@ impl Transfer<'_> {
         counters.set_done(0);
         let stop = self.task.cancelled.child_token();
         let _stop = stop.clone().drop_guard();
-        for (key, copy) in copies {
-            let storages = [copy.volume()?.storage().to_owned()];
-            let mut work = Box::pin(self.copy(key, copy, hashes.remove(key), &stop, is_final));
-            tokio::select! {
-                result = &mut work => result?,
-                shortage = space::watch_storages(self.registry, &storages) => {
-                    stop.cancel();
-                    // Its thread must not write during a later pass.
-                    drop(work.await);
-                    return Err(shortage.into());
-                }
+        // The bandwidth limit applies to each copy, and a guest's volumes are mounted one at a time.
+        let is_parallel = is_final && !copies.values().any(Copy::has_files);
+        let at_once = if is_parallel { PARALLEL_MAX } else { 1 };
+        let (mut waiting, mut running, mut failure) = (copies.iter(), FuturesUnordered::new(), None);
+        loop {
+            while failure.is_none()
+                && running.len() < at_once
+                && let Some((key, copy)) = waiting.next()
+            {
+                running.push(self.copy_within_space(key, copy, hashes.remove(key), &stop, is_final));
+            }
+            // All are awaited even after a failure, because no thread may write during a later pass.
+            let Some(result) = running.next().await else { break };
+            if let Err(error) = result {
+                stop.cancel();
+                failure = failure.or(Some(error));
             }
         }
-        Ok(counters.data.load(Ordering::Relaxed))
+        failure.map_or_else(|| Ok(counters.data.load(Ordering::Relaxed)), Err)
+    }
+
+    async fn copy_within_space(
+        &self,
+        key: &str,
+        copy: &Copy,
+        hashes: Option<Vec<Hash>>,
+        stop: &CancellationToken,
+        is_final: bool,
+    ) -> Result<()> {
+        // A token of its own keeps the cancellation of another copy from being reported before the shortage.
+        let (storages, stop) = ([copy.volume()?.storage().to_owned()], stop.child_token());
+        let mut work = Box::pin(self.copy(key, copy, hashes, &stop, is_final));
+        tokio::select! {
+            result = &mut work => result,
+            shortage = space::watch_storages(self.registry, &storages) => {
+                stop.cancel();
+                drop(work.await);
+                Err(shortage.into())
+            }
+        }
     }
 
     async fn copy(
