@@ -5,6 +5,7 @@ use std::{
     fs::{self, File},
     io::Read as _,
     os::unix::fs::{FileExt as _, PermissionsExt as _},
+    path::Path,
     time::Instant,
 };
 
@@ -32,25 +33,30 @@ pub(crate) async fn run(playground: &Playground, rounds: usize, mebibytes: u64) 
     let (file, mut data) = (File::options().write(true).open(&disk)?, vec![0; 1 << 20]);
     File::open("/dev/urandom")?.read_exact(&mut data)?;
     (0..mebibytes).try_for_each(|number| file.write_all_at(&data, number << 20))?;
-    // The VM has no system to shut down. It stops at once, and every hundredth MiB changes.
-    let stand_in = format!(
-        "#!/bin/sh -e\nPATH=${{PATH#*:}}\n[ \"$1\" = shutdown ] || exec qm \"$@\"\nqm stop 902\n\
-         for at in $(seq 1 100 {mebibytes}); do\n\
-         dd if=/dev/urandom of={} bs=4k count=1 seek=$((at * 256)) conv=notrunc status=none\ndone\n",
+    // The VM has no system to shut down, so it stops at once.
+    stand_in(&directory, "qm", r#"[ "$1" != shutdown ] || exec qm stop 902"#)?;
+    // A pull describes the VM once more between the first copy and the shutdown. Then every hundredth MiB gets new data.
+    let change = format!(
+        "for at in $(seq 0 100 {}); do\n\
+         dd if=/dev/urandom of={} bs=1M count=1 seek=$at iflag=fullblock conv=notrunc status=none\ndone",
+        mebibytes.saturating_sub(1),
         disk.display()
     );
-    fs::write(directory.join("bin/qm"), stand_in)?;
-    fs::set_permissions(directory.join("bin/qm"), fs::Permissions::from_mode(0o755))?;
+    stand_in(&directory, "pvesm", &change)?;
     execute(source, "qm start 902").await?;
     println!("| link | `ssh`, MB/s | first copy, MB/s | ratio | offline copy, s | downtime, s | ratio |");
     println!("|---|---:|---:|---:|---:|---:|---:|");
+    let mut all_steps = Vec::new();
     for link in ["unlimited", "1 Gbit/s"] {
         if link != "unlimited" {
             execute(source, LIMIT).await?;
         }
         let mut figures = [const { Vec::new() }; 4];
         for _ in 0..rounds {
-            let measured = [offline(here, source, &sshd, mebibytes).await?, pull(here, &sshd).await?];
+            let peer = offline(here, source, &sshd, mebibytes).await?;
+            let (own, steps) = pull(here, &sshd, mebibytes.div_ceil(100)).await?;
+            all_steps.push(format!("- {link}: {steps}"));
+            let measured = [peer, own];
             figures.iter_mut().zip(measured.concat()).for_each(|(all, one)| all.push(one));
         }
         let [pipe, offline, first, downtime] = figures.map(median);
@@ -60,7 +66,15 @@ pub(crate) async fn run(playground: &Playground, rounds: usize, mebibytes: u64) 
             "| {link} | {theirs:.0} | {ours:.0} | {speed:.2} | {offline:.2} | {downtime:.2} | {share:.2} |"
         );
     }
+    println!("\nThe steps of each downtime:\n\n{}", all_steps.join("\n"));
     Ok(())
+}
+
+/// Puts a script in front of a command of the source.
+fn stand_in(directory: &Path, program: &str, script: &str) -> anyhow::Result<()> {
+    let path = directory.join("bin").join(program);
+    fs::write(&path, format!("#!/bin/sh -e\nPATH=${{PATH#*:}}\n{script}\nexec {program} \"$@\"\n"))?;
+    Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
 }
 
 /// The seconds of the pipe, and those from the VM's stop until its start.
@@ -80,8 +94,8 @@ async fn offline(here: &Node, source: &Node, sshd: &Sshd, mebibytes: u64) -> any
     Ok([seconds, stop + seconds + execute(source, "qm start 902").await?])
 }
 
-/// The seconds of the first copy, and those of the downtime. The VM ends on the source.
-async fn pull(here: &Node, sshd: &Sshd) -> anyhow::Result<[f64; 2]> {
+/// The seconds of the first copy and of the downtime, and the steps of the downtime. The VM ends on the source.
+async fn pull(here: &Node, sshd: &Sshd, changed_mebibytes: u64) -> anyhow::Result<([f64; 2], String)> {
     let line = format!("pull {LOGIN} 902 --ssh-config {}", sshd.config());
     execute(here, "true").await?;
     let pulled = run_program(here, "pvecm", &Vec::from_iter(line.split(' ')), "").await;
@@ -92,8 +106,13 @@ async fn pull(here: &Node, sshd: &Sshd) -> anyhow::Result<[f64; 2]> {
     let figures = number("copied the disks", 1).zip(number("(downtime", 1));
     let (first, downtime_ms) =
         figures.with_context(|| format!("pvecm {line}: {}{}", pulled.out, pulled.err))?;
+    let difference = format!("copied the difference: {changed_mebibytes} MiB");
+    ensure!(pulled.out.contains(&difference), "expected '{difference}' in: {}", pulled.out);
+    let steps = pulled.out.lines().find_map(|line| line.split_once("steps of the downtime: "));
+    let (_, steps) =
+        steps.with_context(|| format!("expected the steps of the downtime in: {}", pulled.out))?;
     for line in ["qm stop 902", &format!("pvecm {line} --undo"), "qm unlock 902", "qm destroy 902"] {
         execute(here, line).await?;
     }
-    Ok([first, downtime_ms / 1000.0])
+    Ok(([first, downtime_ms / 1000.0], steps.to_owned()))
 }
