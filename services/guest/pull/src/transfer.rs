@@ -153,7 +153,7 @@ impl Transfer<'_> {
                 source.read_files(&disk, &files)?;
                 Ok::<_, Error>(stage.sync()?)
             };
-            stage::with_mounted(&self.registry.storages, vmid, &located, ids, fill).await?;
+            stage::fill(&self.registry.storages, vmid, &located, ids, fill).await?;
             self.task.counters.add(copy.volume_bytes, 0);
             return Ok(());
         };
