@@ -3,7 +3,7 @@
 //! A guest's repository is named `qemu-VMID-IDENTITY` or `lxc-VMID-IDENTITY`. A backup has the name of an uncompressed archive, so
 //! that every interface and privilege that applies to archives also applies to it. That name is one of its labels.
 
-use std::{collections::BTreeMap, path::Path};
+use std::collections::BTreeMap;
 
 use guest_core::archive::Name;
 pub use quorate_backup::operation::PROTECTED;
@@ -11,14 +11,12 @@ use quorate_backup::{
     Backup, ErrorKind, Event, Operation, Place, Secret, Target, Worker,
     operation::{Connect, Forget, List, Relabel},
 };
-use quorate_daemon::telemetry::chain;
 pub use quorate_formats::storage::restic::repository_name;
 use quorate_formats::{
     content::{FileId, FileType},
-    storage::{Storage, StorageKind, restic},
+    storage::{StorageKind, restic},
 };
 use quorate_proto::guest::v1::Content;
-use quorate_storage::Location;
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{Error, OnlineStorage, Storages};
@@ -70,19 +68,11 @@ impl Stored {
 impl Storages {
     /// The storage of this name, if it has the type `restic`. Another type is not accessed.
     pub async fn vault(&self, name: &str) -> Result<Option<Vault>, Error> {
-        let entry = self.storage_entry(name).await?;
-        if entry.kind() != StorageKind::Restic {
+        if self.storage_entry(name).await?.kind() != StorageKind::Restic {
             return Ok(None);
         }
-        let unusable = |reason: String| Error::StorageUnusable { name: name.to_owned(), reason };
-        // A node that has never seen the share mounted would otherwise create the repositories below its mount point.
-        let config = self.storage_config().await?;
-        if let Some(share) = config.all().iter().find(|share| is_on_share(&entry, share)) {
-            Box::pin(self.storage(&share.name))
-                .await
-                .map_err(|error| unusable(format!("its directory is on a share: {}", chain(&error))))?;
-        }
         let storage = self.backup_storage(name).await?;
+        let unusable = |reason: String| Error::StorageUnusable { name: name.to_owned(), reason };
         let secret = async |path: String| {
             let file = self.node.store.get(&path).await?;
             let value = file.as_ref().and_then(|file| restic::secret_value(&file.content));
@@ -106,15 +96,6 @@ impl Storages {
             (secret(restic::password_path(name)).await?, root.join("var/cache/quorate/backup"));
         Ok(Some(Vault { storage, target: Target { place, password, login, proxy: None, cache } }))
     }
-}
-
-/// Whether the repositories of a `restic` storage are within another storage, and that is a share.
-fn is_on_share(vault: &Storage, other: &Storage) -> bool {
-    let Ok(restic::Place::Directory(directory)) = vault.place() else { return false };
-    Location::of(other).is_ok_and(|location| {
-        !location.file_systems.is_empty()
-            && Path::new(directory).starts_with(Path::new("/").join(location.path))
-    })
 }
 
 impl Vault {
@@ -246,28 +227,8 @@ impl Vault {
 #[cfg(test)]
 mod tests {
     use quorate_backup::BackupRef;
-    use quorate_formats::storage::StorageConfig;
 
     use super::*;
-
-    #[test]
-    fn a_directory_depends_only_on_the_share_that_holds_it() {
-        for (repository, other, expected) in [
-            ("/mnt/pve/nas/restic", "nfs: nas\n\tserver a\n", true),
-            ("/srv", "cifs: nas\n\tpath /srv\n", true),
-            ("/mnt/pve/nas2", "nfs: nas\n\tserver a\n", false),
-            ("/srv/restic", "dir: nas\n\tpath /srv\n", false),
-            ("rest:https://a/mnt/pve/nas", "nfs: nas\n\tserver a\n", false),
-        ] {
-            let text = format!("restic: vault\n\trepository {repository}\n\n{other}");
-            let config = StorageConfig::parse(text.as_bytes()).unwrap();
-            assert_eq!(
-                is_on_share(config.get("vault").unwrap(), config.get("nas").unwrap()),
-                expected,
-                "{text}"
-            );
-        }
-    }
 
     #[test]
     fn a_repository_cannot_offer_a_backup_under_the_name_of_another_guest() {

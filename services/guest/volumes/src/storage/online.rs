@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::VolumeId,
-    storage::{Storage as Entry, StorageKind},
+    storage::{Storage as Entry, StorageKind, restic},
 };
 use quorate_storage::{Error as PluginError, Host, Location, Plugin, Space};
 
@@ -143,6 +143,18 @@ pub(super) fn location(entry: &Entry) -> Option<Location> {
     entry.capabilities().has_files.then(|| Location::of(entry).ok()).flatten()
 }
 
+/// Whether the directory of a `dir` or `restic` storage is within another storage, and that is a share.
+fn is_on_share(entry: &Entry, other: &Entry) -> bool {
+    let Some(share) = location(other).filter(|share| !share.file_systems.is_empty()) else { return false };
+    let directory = if entry.kind() == StorageKind::Restic {
+        let Ok(restic::Place::Directory(directory)) = entry.place() else { return false };
+        Some(PathBuf::from(directory))
+    } else {
+        location(entry).filter(|own| own.file_systems.is_empty()).map(|own| Path::new("/").join(own.path))
+    };
+    directory.is_some_and(|directory| directory.starts_with(Path::new("/").join(share.path)))
+}
+
 /// All that a plugin is activated from.
 #[derive(Debug, Clone)]
 struct Definition {
@@ -238,7 +250,17 @@ impl Gates {
 impl Storages {
     /// Looks up a storage and activates it. Every access to a storage starts here.
     pub async fn storage(&self, name: &str) -> Result<OnlineStorage, Error> {
-        let entry = self.storage_entry(name).await?;
+        let config = self.storage_config().await?;
+        let entry = config.get(name).ok_or_else(|| Error::StorageUnknown(name.to_owned()))?;
+        // A node that has never seen the share mounted would otherwise write below its mount point.
+        if let Some(share) = config.all().iter().find(|share| is_on_share(entry, share)) {
+            let offline = |error| unusable(entry, format!("its directory is on a share: {}", chain(&error)));
+            self.activate(share.clone()).await.map_err(offline)?;
+        }
+        self.activate(entry.clone()).await
+    }
+
+    async fn activate(&self, entry: Entry) -> Result<OnlineStorage, Error> {
         let definition = self.definition(&entry).await?;
         let gate = self.gates.of(&definition);
         let plugin = self.gates.activate(&gate, definition).await?;
@@ -288,5 +310,30 @@ impl Storages {
         let host =
             Host { root: self.node.root.as_path().to_owned(), secrets, cluster_lock: self.locks.clone() };
         Ok(Definition { entry: entry.clone(), host })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_formats::storage::StorageConfig;
+
+    use super::*;
+
+    #[test]
+    fn a_directory_depends_only_on_the_share_that_holds_it() {
+        for (inner, other, expected) in [
+            ("restic: inner\n\trepository /mnt/pve/nas/restic", "nfs: nas\n\tserver a", true),
+            ("restic: inner\n\trepository /srv", "cifs: nas\n\tpath /srv", true),
+            ("restic: inner\n\trepository /mnt/pve/nas2", "nfs: nas\n\tserver a", false),
+            ("restic: inner\n\trepository /srv/restic", "dir: nas\n\tpath /srv", false),
+            ("restic: inner\n\trepository rest:https://a/mnt/pve/nas", "nfs: nas\n\tserver a", false),
+            ("dir: inner\n\tpath /mnt/pve/nas/images", "nfs: nas\n\tserver a", true),
+            ("dir: inner\n\tpath /mnt/pve", "nfs: nas\n\tserver a", false),
+            ("nfs: inner\n\tpath /mnt/pve/nas", "nfs: nas\n\tserver a", false),
+        ] {
+            let text = format!("{inner}\n\n{other}\n");
+            let config = StorageConfig::parse(text.as_bytes()).unwrap();
+            assert_eq!(is_on_share(config.get("inner").unwrap(), config.get("nas").unwrap()), expected, "{text}");
+        }
     }
 }
