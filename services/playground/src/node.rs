@@ -118,7 +118,8 @@ impl Node {
         if self.process(quorate_node::NAME).is_none() {
             self.spawn()?;
         }
-        for daemon in quorate_node::DAEMONS {
+        // The programs may be those of a release that has fewer daemons.
+        for daemon in quorate_node::DAEMONS.into_iter().filter(|daemon| self.bin_dir.join(daemon).exists()) {
             let socket = self.root.socket(daemon);
             let answers = || async { UnixStream::connect(&socket).await.is_ok() };
             wait_until(daemon, START, answers).await.map_err(|_| self.no_answer(daemon))?;

@@ -227,8 +227,7 @@ pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     let (done, result) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("mounts-{vmid}")).spawn(move || {
         let _entered = (runtime.enter(), span.enter());
-        let mounted =
-            stage.mount_all(&located, &local, &lockings, &staging, &purpose).and(staging.finish());
+        let mounted = stage.mount_all(&located, &local, &lockings, &staging, &purpose).and(staging.finish());
         drop(purpose);
         let _ = done.send(mounted.map_err(E::from).and_then(|()| work(&stage)));
     });
@@ -301,7 +300,8 @@ impl Stage {
             let is_local = local.contains(&one.mount.key);
             if !one.mount.is_of_host() && !one.is_subvolume() && !loop_device::is_device(&one.path) {
                 let failed = Error::container(self.vmid, &one.mount.key);
-                let mut image = loop_device::open_image(&one.path, one.mount.is_read_only).map_err(&failed)?;
+                let mut image =
+                    loop_device::open_image(&one.path, one.mount.is_read_only).map_err(&failed)?;
                 if matches!(purpose, Purpose::Filling) {
                     image.avoid_second_cache();
                 }

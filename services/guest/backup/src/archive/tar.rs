@@ -152,7 +152,9 @@ pub fn extract(
     throttle: &mut Throttle,
 ) -> Result<(), CopyError> {
     let mut command = tar(stage).map_err(CopyError::Archive)?;
-    command.args(["--extract", "--preserve-permissions", "--block-number", "--record-size=256K"]).args(packed);
+    command
+        .args(["--extract", "--preserve-permissions", "--block-number", "--record-size=256K"])
+        .args(packed);
     command.env("LANGUAGE", "C").stdout(File::create(stage.directory.join(END)).map_err(CopyError::Archive)?);
     // The first pattern spares the directory of the unused volumes.
     let has_unused = add_unused(stage, &stage.root())?;

@@ -333,7 +333,11 @@ mod tests {
         ] {
             let text = format!("{inner}\n\n{other}\n");
             let config = StorageConfig::parse(text.as_bytes()).unwrap();
-            assert_eq!(is_on_share(config.get("inner").unwrap(), config.get("nas").unwrap()), expected, "{text}");
+            assert_eq!(
+                is_on_share(config.get("inner").unwrap(), config.get("nas").unwrap()),
+                expected,
+                "{text}"
+            );
         }
     }
 }
