@@ -2,16 +2,17 @@
 //!
 //! A damaged or newer record is an error, never a missing one: a guest without a record starts without its replica.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use guestd_registry::Read;
 use guestd_registry::{Error as GuestError, LoadedConfig, Registry};
+use parking_lot::Mutex;
 use quorate_client::{Transaction, quorum};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::VmConfig,
     paths::REPLICATION_CFG,
-    replication::{self, Config, Mode, Selection, promotion::Cluster, scheduled, sync},
+    replication::{self, Config, Definition, Mode, Selection, promotion::Cluster, scheduled, sync},
 };
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
@@ -49,6 +50,27 @@ pub(crate) async fn parsable_jobs(registry: &Registry) -> Result<Option<Stored<C
         Err(Error::Rejected { .. }) => Ok(None),
         jobs => jobs.map(Some),
     }
+}
+
+/// The sections of one guest in this node's copy of `replication.cfg`; `None` if that is malformed.
+pub(crate) async fn definitions(registry: &Registry, vmid: Vmid) -> Result<Option<Vec<Definition>>> {
+    type ByGuest = BTreeMap<Vmid, Vec<Definition>>;
+    /// The last content and its sections. The driver of every guest asks after each change.
+    static PARSED: Mutex<(Vec<u8>, ByGuest)> = Mutex::new((Vec::new(), BTreeMap::new()));
+
+    let content = registry.store.get(REPLICATION_CFG).await?.map(|file| file.content).unwrap_or_default();
+    let mut parsed = PARSED.lock();
+    if parsed.0 != content {
+        let Ok(config) = Config::parse(&content) else { return Ok(None) };
+        let mut by_guest = ByGuest::new();
+        for definition in config.definitions() {
+            if let Some(id) = definition.id {
+                by_guest.entry(id.vmid).or_default().push(definition);
+            }
+        }
+        *parsed = (content.to_vec(), by_guest);
+    }
+    Ok(Some(parsed.1.get(&vmid).cloned().unwrap_or_default()))
 }
 
 /// The guests that have a record of this mode.

@@ -44,7 +44,10 @@ pub use self::{
         place::{Held, Place},
         snapshots::check_snapshot_name,
     },
-    volume::{Volumes, convert_raw, locks::lock_conflict, owners::Owners, removal::VolumeUsers, reserve},
+    volume::{
+        Volumes, configs::GuestFile, convert_raw, locks::lock_conflict, owners::Owners, removal::VolumeUsers,
+        reserve,
+    },
 };
 
 /// Runs blocking work off the runtime's thread. For work on a storage, see [`OnlineStorage::io`].

@@ -107,7 +107,8 @@ fn jobs_of(config: &Config, vmid: Vmid) -> Vec<Job> {
 
 /// A guest's valid scheduled jobs in this node's copy of `replication.cfg`. A malformed file has none.
 pub(super) async fn parsable_jobs_of(registry: &Registry, vmid: Vmid) -> Result<Vec<Job>> {
-    Ok(store::parsable_jobs(registry).await?.map(|file| jobs_of(&file.value, vmid)).unwrap_or_default())
+    let definitions = store::definitions(registry, vmid).await?.into_iter().flatten();
+    Ok(definitions.filter_map(|it| it.job.ok()).filter(|job| job.mode == Mode::Scheduled).collect())
 }
 
 /// Gives each new job a state, unless it has no target or that of another job.

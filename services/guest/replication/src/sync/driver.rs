@@ -20,6 +20,7 @@ use quorate_formats::{
     paths::REPLICATION_CFG,
     replication::{self, Mode, promotion::Cluster},
 };
+use quorate_proto::config::v1::Change;
 use quorate_types::{Reason, Vmid};
 use replication_core::gate::Version;
 use tokio::{
@@ -29,6 +30,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    job_changes::JobChanges,
     replica, resync,
     round::{self, Machine},
     status::Status,
@@ -196,14 +198,17 @@ pub(crate) async fn run(replication: &Replication, shutdown: &CancellationToken)
     let mut watch =
         replication.registry.store.watch([REPLICATION_CFG.to_owned(), replication::directory(Mode::Sync)]);
     let follow = async {
+        let mut jobs = JobChanges::default();
         loop {
             let Event::Message(batch) = watch.next().await else { continue };
-            let guest = |path: &str| replication::parse_path(path).map(|(_, vmid)| vmid);
-            let changed = batch
-                .changes
-                .iter()
-                .map(|change| guest(&change.entry.as_ref()?.path).filter(|_| change.old_path.is_empty()));
-            let mut vmids = changed.collect::<Option<BTreeSet<Vmid>>>().filter(|_| !batch.resync);
+            let mut vmids = if batch.resync { jobs.advance(None) } else { Some(BTreeSet::new()) };
+            for change in &batch.changes {
+                let affected = affected_guests(&replication.registry, &mut jobs, change).await;
+                vmids = vmids.zip(affected).map(|(mut all, more)| {
+                    all.extend(more);
+                    all
+                });
+            }
             while vmids.is_none() {
                 match known_guests(replication).await {
                     Ok(known) => vmids = Some(known),
@@ -220,6 +225,22 @@ pub(crate) async fn run(replication: &Replication, shutdown: &CancellationToken)
     };
     shutdown.run_until_cancelled(follow).await;
     replication.drivers.ended.cancel();
+}
+
+/// The guests whose jobs or records a change concerns; `None` if it may be any.
+async fn affected_guests(
+    registry: &Registry,
+    jobs: &mut JobChanges,
+    change: &Change,
+) -> Option<BTreeSet<Vmid>> {
+    let entry = change.entry.as_ref().filter(|_| change.old_path.is_empty());
+    if let Some((_, vmid)) = entry.and_then(|entry| replication::parse_path(&entry.path)) {
+        return Some([vmid].into());
+    }
+    let written = entry.filter(|entry| entry.path == REPLICATION_CFG).map(|entry| entry.version);
+    let file = registry.store.get(REPLICATION_CFG).await.ok().flatten();
+    // A later content would hide one that a driver has read in between.
+    jobs.advance(file.filter(|file| Some(file.version) == written).as_ref().map(|file| &file.content[..]))
 }
 
 /// The guests with a job, a record, an export or local state.

@@ -7,6 +7,7 @@
 //! | path | holds |
 //! |---|---|
 //! | `driver.rs` | a guest's state in memory, and its tasks |
+//! | `job_changes.rs` | which drivers an edit of the jobs wakes |
 //! | `round.rs`, `actions.rs` | building the core's views; executing its actions |
 //! | `control.rs` | starts, offline writes, suspensions and migrations, for the rest of guestd |
 //! | `linked.rs` | making a linked clone independent before its replication begins |
@@ -38,6 +39,7 @@ pub(crate) mod eligibility;
 mod flash;
 pub(crate) mod gates;
 mod inspect;
+mod job_changes;
 mod linked;
 mod live;
 mod local;

@@ -139,9 +139,8 @@ pub(super) async fn needs_new_release(
     if !volumes.any(|(volume, _)| record.volumes.contains(&volume.without_base().to_string())) {
         return Ok(false);
     }
-    let jobs = store::parsable_jobs(registry).await?.map(|jobs| jobs.value.definitions()).unwrap_or_default();
-    let mut settings =
-        jobs.iter().filter(|job| job.id.is_some_and(|id| id.vmid == vmid)).flat_map(|job| &job.settings);
+    let jobs = store::definitions(registry, vmid).await?.unwrap_or_default();
+    let mut settings = jobs.iter().flat_map(|job| &job.settings);
     Ok(!settings.any(|(key, value)| key == "async-efi-tpm" && value == "1"))
 }
 

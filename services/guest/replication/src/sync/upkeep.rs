@@ -10,7 +10,7 @@ use quorate_formats::{
     guest::VmConfig,
     migration,
     paths::{self, REPLICATION_CFG},
-    replication::{self, Config, Job, JobId, Mode, Removal},
+    replication::{self, Definition, Job, JobId, Mode, Removal},
 };
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Reason, Vmid};
@@ -30,6 +30,8 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(30);
 /// The pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The pause after another write came first. If that was to another guest's job, it does not wake this driver.
+const CONFLICT_DELAY: Duration = Duration::from_millis(200);
 /// Deadline of the deletion of a replica, which may overwrite its volumes first.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -41,9 +43,9 @@ pub(super) enum Found {
     Absent,
 }
 
-fn find_job(config: &Config, vmid: Vmid) -> Found {
+fn find_job(definitions: Vec<Definition>, vmid: Vmid) -> Found {
     let mut found = Found::Absent;
-    for definition in config.definitions().into_iter().filter(|it| it.id.is_some_and(|id| id.vmid == vmid)) {
+    for definition in definitions.into_iter().filter(|it| it.id.is_some_and(|id| id.vmid == vmid)) {
         match definition.job {
             Ok(job) if job.mode == Mode::Sync => return Found::Valid(Box::new(job)),
             Ok(_) => {}
@@ -78,7 +80,7 @@ impl Driver {
 
 /// The guest's synchronous job. A malformed file counts as [`Found::Invalid`].
 pub(super) async fn job(registry: &Registry, vmid: Vmid) -> Result<Found> {
-    Ok(store::parsable_jobs(registry).await?.map_or(Found::Invalid, |jobs| find_job(&jobs.value, vmid)))
+    Ok(store::definitions(registry, vmid).await?.map_or(Found::Invalid, |own| find_job(own, vmid)))
 }
 
 /// Whether a VM that cannot be replicated may start without its replica: the job is disabled or is ending, or has yet to make a
@@ -152,7 +154,7 @@ pub(super) async fn corrected_record(driver: &Driver) -> Result<Option<Stored<Re
 /// Gives a job that was written by hand its record, on the guest's node. Returns whether there is such a job.
 pub(super) async fn create_record(registry: &Registry, vmid: Vmid) -> Result<bool> {
     let Some(jobs) = store::parsable_jobs(registry).await? else { return Ok(false) };
-    let Found::Valid(job) = find_job(&jobs.value, vmid) else { return Ok(false) };
+    let Found::Valid(job) = find_job(jobs.value.definitions(), vmid) else { return Ok(false) };
     let Some(target) = job.target_from(&registry.node).filter(|_| job.removal.is_none()) else {
         return Ok(false);
     };
@@ -230,6 +232,7 @@ async fn check_only_copy(registry: &Registry, id: JobId, target: &str, config: &
 pub(super) async fn run(driver: &Arc<Driver>) -> Option<Duration> {
     match check(driver).await {
         Ok(has_copy) => has_copy.then_some(INTERVAL),
+        Err(Error::Registry(error)) if error.conflict().is_some() => Some(CONFLICT_DELAY),
         Err(error) => {
             tracing::debug!(vmid = driver.vmid.get(), error = chain(&error), "replication: will check again");
             if error.is_rejection(&[Reason::ReplicationRecordInvalid, Reason::StateFormatNewer]) {
@@ -363,7 +366,7 @@ async fn end_job(driver: &Arc<Driver>, is_full: bool) -> Result<()> {
 async fn delete(registry: &Registry, vmid: Vmid, version: u64, mut transaction: Transaction) -> Result<()> {
     let Stored { value: mut jobs, version: jobs_version } = store::jobs(registry, Read::Local).await?;
     let path = replication::path(Mode::Sync, vmid);
-    match find_job(&jobs, vmid) {
+    match find_job(jobs.definitions(), vmid) {
         Found::Valid(job) if job.removal.is_some() => {
             jobs.remove(job.id);
             transaction.put(REPLICATION_CFG, jobs.to_string(), Some(jobs_version));

@@ -44,10 +44,9 @@ pub(super) async fn must_be_new(restorer: &Restorer<'_>, archived: &VmConfig) ->
         return Ok(request.unique);
     }
     let (mut old, mut others) = (None, BTreeSet::new());
-    for (other, placement) in guests.placements().await? {
-        let Some(file) = guests.store.get(&placement.config_path(other)).await? else { continue };
+    for file in guests.volumes.guest_files().await? {
         let Ok(config) = VmConfig::parse(&file.content) else { continue };
-        if other == vmid {
+        if file.vmid == vmid {
             old = Some(config);
         } else {
             others.extend(identifiers(&config));

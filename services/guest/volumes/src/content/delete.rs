@@ -38,9 +38,9 @@ impl Contents {
     /// Also looks for the file's IDs on other storages, as two can have one directory.
     async fn check_file_is_unused(&self, id: &FileId, own: &Storage) -> Result<(), Error> {
         let storages = self.storages.storage_config().await?;
-        for (vmid, placement) in self.node.placements().await? {
-            let Some(file) = self.node.store.get(&placement.config_path(vmid)).await? else { continue };
-            let text = file.text();
+        for file in self.volumes.guest_files().await? {
+            let (vmid, placement, text) =
+                (file.vmid, &file.placement, String::from_utf8_lossy(&file.content));
             for entry in storages.all() {
                 // On storages that are not shared, the same name is another file on each node.
                 if placement.node != self.node.name && !own.is_shared() && !entry.is_shared() {

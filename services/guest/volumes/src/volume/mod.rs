@@ -3,6 +3,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `mod.rs` | listing, opening and filling volumes |
+//! | `configs.rs` | the configurations of all guests, as of their last change |
 //! | `owners.rs` | what volumes need to know about guests |
 //! | `removal.rs` | the only code that deletes volumes, and the search for guests and images that need them |
 //! | `replicas.rs` | the copies of other nodes' guests, which only their jobs may delete |
@@ -15,6 +16,7 @@
 
 mod activation;
 mod allocation;
+pub(crate) mod configs;
 pub(crate) mod locks;
 pub(crate) mod owners;
 pub(crate) mod removal;
@@ -58,6 +60,8 @@ pub struct Volumes {
     active: ActiveVolumes,
     /// Opens of images that are blocked.
     probes: Probes,
+    /// The configurations of the guests.
+    known: parking_lot::Mutex<Arc<configs::Known>>,
 }
 
 impl Volumes {
@@ -73,6 +77,7 @@ impl Volumes {
             owners,
             active: ActiveVolumes::default(),
             probes: Probes::default(),
+            known: Default::default(),
         })
     }
 

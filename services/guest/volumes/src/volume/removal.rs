@@ -10,7 +10,6 @@ use std::{
     slice,
 };
 
-use futures_util::{FutureExt as _, future::try_join_all};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{
@@ -22,10 +21,7 @@ use quorate_formats::{
 use quorate_storage::Location;
 use quorate_types::{GuestKind, Vmid};
 
-use crate::{Error, Held, Place, Volumes, is_shared, node::Placement};
-
-/// The configurations that are requested from configd at once.
-const READS_MAX: usize = 16;
+use crate::{Error, Held, Place, Volumes, is_shared};
 
 /// A guest whose configuration needs a volume.
 #[derive(Debug, Clone)]
@@ -260,37 +256,12 @@ impl Volumes {
             host_paths: Vec::new(),
             is_strict: false,
         };
-        let mut guests = self.node.placements().await?;
-        guests.retain(|(_, placement)| !only_local || placement.node == self.node.name);
-        for batch in guests.chunks(READS_MAX) {
-            let mut reads = Vec::new();
-            for (vmid, placement) in batch {
-                reads.push(self.references_of(*vmid, placement.clone()).boxed());
-            }
-            for (vmid, is_on_this_node, found) in try_join_all(reads).await?.into_iter().flatten() {
-                for reference in &found {
-                    users.add(vmid, is_on_this_node, reference);
-                }
+        for file in self.guest_files_of(only_local.then_some(&self.node.name)).await? {
+            for reference in &file.references {
+                users.add(file.vmid, file.placement.node == self.node.name, reference);
             }
         }
         Ok(users)
-    }
-
-    /// A listed guest's VMID, whether it is on this node, and its references; `None` if it no longer exists.
-    async fn references_of(
-        &self,
-        vmid: Vmid,
-        listed: Placement,
-    ) -> Result<Option<(Vmid, bool, Vec<Reference>)>, Error> {
-        let mut placement = Some(listed);
-        while let Some(here) = placement {
-            if let Some(file) = self.node.store.get(&here.config_path(vmid)).await? {
-                return Ok(Some((vmid, here.node == self.node.name, references::in_file(&file.content))));
-            }
-            // It has migrated or was destroyed since the list was made.
-            placement = self.node.placement(vmid).await?.filter(|now| *now != here);
-        }
-        Ok(None)
     }
 
     /// Like [`Self::volume_users`], and adds the guests that reach one of these volumes through a link, another mount or a former name.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
+use futures_util::{StreamExt as _, stream};
 use guest_core::archive::{Name, Retention, name::Timestamp};
 use guestd_volumes::{Vault, content::vault::Stored};
 use jiff::{civil::DateTime, tz::TimeZone};
@@ -22,6 +23,9 @@ use crate::{
         kind_of,
     },
 };
+
+/// The guests whose archives a dry run reads concurrently.
+const GUESTS_AT_ONCE: usize = 4;
 
 /// Marks the selected archives and, unless this is a dry run, deletes those that are marked for it.
 pub(crate) async fn prune(
@@ -65,11 +69,19 @@ pub(crate) async fn prune(
     selected.sort_by_key(|name| (name.vmid, name.kind, name.begun, name.compression.ending()));
     let groups = selected.chunk_by(|a, b| (a.vmid, a.kind) == (b.vmid, b.kind)).map(<[Name]>::to_vec);
     let groups: Vec<Vec<Name>> = groups.collect();
+    let decide = |group: Vec<Name>| {
+        let (storage, read, keep) = (&storage, directory.clone(), keep.clone());
+        async move {
+            let created = recorded_creation(guests, group[0].vmid).await?;
+            Ok::<_, Error>(storage.io(move || Ok(mark(&read, group, created, &keep, is_dry_run))).await?)
+        }
+    };
+    // A decision that is made ahead of the deletions could miss a new protection.
+    let mut decisions =
+        stream::iter(groups).map(decide).buffered(if is_dry_run { GUESTS_AT_ONCE } else { 1 });
     let mut marked = Vec::new();
-    for group in groups {
-        let created = recorded_creation(guests, group[0].vmid).await?;
-        let (read, keep) = (directory.clone(), keep.clone());
-        for (name, mark) in storage.io(move || Ok(mark(&read, group, created, &keep, is_dry_run))).await? {
+    while let Some(decided) = decisions.next().await {
+        for (name, mark) in decided? {
             if quorate_task::cancellation().is_cancelled() {
                 return Err(quorate_task::cancelled().into());
             }
