@@ -11,7 +11,7 @@ use std::{
     path::PathBuf,
 };
 
-use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
+use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, PosixFadviseAdvice, fallocate, fcntl, posix_fadvise};
 use quorate_formats::guest::volume::{Access, Format};
 use quorate_storage::Image;
 
@@ -154,7 +154,7 @@ impl DiskWriter {
             self.zero_until(offset)?;
             self.stale.start = self.stale.start.max(offset + run.len() as u64);
             match &mut self.output {
-                Output::Device(device) => device.write_all_at(run, offset).map_err(failed)?,
+                Output::Device(device) => write_in_pieces(device, offset, run).map_err(failed)?,
                 Output::Export { disk, .. } => disk.write(offset, run)?,
             }
             self.start_write_back(offset, run);
@@ -189,6 +189,14 @@ impl DiskWriter {
         }
         Ok(())
     }
+}
+
+/// Writes to the page cache in small pieces. A large one takes contiguous free memory, which is slow to come by in a VM.
+pub(crate) fn write_in_pieces(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
+    if OFlag::from_bits_retain(fcntl(file, FcntlArg::F_GETFL)?).contains(OFlag::O_DIRECT) {
+        return file.write_all_at(data, offset);
+    }
+    data.chunks(BLOCK).zip((offset..).step_by(BLOCK)).try_for_each(|(piece, at)| file.write_all_at(piece, at))
 }
 
 /// An error of a device, as an export would report it.

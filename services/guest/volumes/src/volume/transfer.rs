@@ -37,7 +37,7 @@ use crate::{
         nbd::NbdError,
         qemu_nbd::QemuNbd,
         reader::read_all,
-        writer::{DiskWriter, Target, clear, data_runs, overwrite},
+        writer::{DiskWriter, Target, clear, data_runs, overwrite, write_in_pieces},
     },
     subvolume,
 };
@@ -289,7 +289,7 @@ fn write_parts(path: &Path, size: u64, mut parts: Incoming) -> io::Result<u64> {
     file.set_len(size)?;
     let mut written = 0;
     while let Some(part) = parts.blocking_recv() {
-        file.write_all_at(&part.data, part.offset)?;
+        write_in_pieces(&file, part.offset, &part.data)?;
         written += part.data.len() as u64;
     }
     file.sync_all()?;
