@@ -4,6 +4,7 @@
 
 mod check;
 mod esxi;
+mod rbd;
 mod shared;
 
 use std::{
