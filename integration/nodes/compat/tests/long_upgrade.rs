@@ -11,7 +11,7 @@ use compat_tests::{
     release::{Release, current_programs},
     state::replication,
 };
-use guest_tests::{counted, counts_in, create, has_qemu, pid, printed, qm, status_is};
+use guest_tests::{containers, counted, counts_in, create, has_qemu, pid, printed, qm, status_is};
 use playground::{Node, Setup};
 
 /// A running counter guest. A restart would begin its count again.
@@ -141,17 +141,53 @@ async fn a_released_cluster_is_upgraded_node_by_node_without_losing_a_write_or_r
     managed.assert_uninterrupted().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: builds the programs of the previous release"]
-async fn restore_and_evacuation_work_when_only_one_node_is_upgraded() {
+/// A cluster of the previous release, and its first node, which is upgraded.
+async fn partly_upgraded_cluster() -> (Lab, Node) {
     let lab = Lab::stopped(&Setup::default(), &Release::previous().programs()).await;
     nodes::start(&lab).await;
     lab.form().await;
-    let (old_cli, old_node) = (lab.node(1), lab.node(2));
-    let upgraded = &old_cli.with_bin_dir(&current_programs());
+    let upgraded = lab.node(1).with_bin_dir(&current_programs());
     upgraded.stop().await.expect("the daemons stop");
     upgraded.start().await.expect("the daemons start");
     lab.settled(&lab.all()).await;
+    (lab, upgraded)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: builds the programs of the previous release"]
+async fn a_running_container_moves_to_an_old_node_and_back_with_its_latest_files() {
+    if !containers::has_lxc() {
+        return;
+    }
+    let (lab, upgraded) = partly_upgraded_cluster().await;
+    let (upgraded, old) = (&upgraded, lab.node(2));
+    containers::create(upgraded, "101", &["--start"]).await;
+    containers::counted(upgraded, "101", 2).await;
+
+    for (source, target, files) in [(upgraded, old, "hp2\n"), (old, upgraded, "hp1\nhp2\n")] {
+        // Nothing syncs the file before the migration.
+        let script = format!("echo {0} >/to-{0}", target.name());
+        containers::pct(source, &["exec", "101", "--", "/bin/busybox", "sh", "-ec", &script]).await;
+
+        ok(source, &format!("pct migrate 101 {} --restart", target.name())).await;
+
+        for node in [source, target] {
+            until_prints(node, "qm -o json migrations", "[]").await;
+        }
+        containers::counted(target, "101", 2).await;
+        let read = ["exec", "101", "--", "/bin/busybox", "sh", "-ec", "/bin/busybox cat /to-*"];
+        assert_eq!(containers::pct(target, &read).await, files, "on {}", target.name());
+        assert!(!containers::image(source, "101").exists(), "{} still has the volume", source.name());
+    }
+    ok(upgraded, "pct shutdown 101").await;
+    assert_eq!(containers::lives(upgraded, "101"), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: builds the programs of the previous release"]
+async fn restore_and_evacuation_work_when_only_one_node_is_upgraded() {
+    let (lab, upgraded) = partly_upgraded_cluster().await;
+    let (upgraded, old_cli, old_node) = (&upgraded, lab.node(1), lab.node(2));
 
     let outside = tempfile::tempdir().expect("a temporary directory");
     let archive = outside.path().join("config.tar").display().to_string();
