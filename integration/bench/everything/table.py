@@ -1,7 +1,7 @@
 """What is timed. A story is a sequence of rows that one front end performs, and that removes what it has created."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from waits import SMALL
@@ -235,7 +235,7 @@ def vm_snapshots(world: Population) -> list[Row]:
 
 def vm_backups(world: Population) -> list[Row]:
     """A VM is restored and backed up, with archives and with restic."""
-    first, second = next(world.vmids), next(world.vmids)
+    first, second, third = next(world.vmids), next(world.vmids), next(world.vmids)
 
     def restore(name: str, vmid: int, archive: str, peer: str) -> Row:
         return Row(
@@ -254,6 +254,15 @@ def vm_backups(world: Population) -> list[Row]:
         back_up("VM: back up to an archive", first, "local", pack),
         back_up("VM: back up to restic", first, "vault", f"{RESTIC} backup peer/vm.raw"),
         restore("VM: restore from restic", second, world.restic_backup, fetch),
+        Row(
+            "VM: live restore from restic",
+            f"qmrestore {world.restic_backup} {third} --storage local --live-restore",
+            call("guest.Backup.Restore", vmid=third, archive=world.restic_backup, storage="local", live=True),
+            f"POST {NODE}/qemu vmid={third} archive={world.restic_backup} storage=local live-restore=1",
+            fetch,
+        ),
+        replace(power("VM", third, "stop", ""), name="VM: stop after a live restore", peer=None),
+        replace(destroy("VM: destroy a full clone", third, ""), peer=None),
         destroy("VM: destroy a full clone", first, "peer/vm.*"),
         destroy("VM: destroy a full clone", second, "peer/restored"),
     ]

@@ -177,10 +177,14 @@ pub async fn revive(registry: &Registry, vmid: Vmid) -> Result<(), Error> {
             return Ok(());
         }
     }
-    // The configuration is read under the lock, so a `release` either has its commit seen here, or ends the new worker.
-    let _workers = WORKERS.lock().await;
     let config = registry.load_vm_config(vmid).await?.config;
     let Some(backup) = Served::of(registry, vmid, &config).await? else { return Ok(()) };
+    // The configuration is read again under the lock, so a `release` either has its commit seen here, or ends the new worker.
+    let _workers = WORKERS.lock().await;
+    let archive = |config: &VmConfig| LiveRestore::of(config).map(|restore| restore.archive);
+    if archive(&registry.load_vm_config(vmid).await?.config) != archive(&config) {
+        return Ok(());
+    }
     backup.serve_locked().await
 }
 

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_formats::replication::Config;
+use quorate_formats::replication::{Config, Mode};
 use quorate_types::Vmid;
 
-/// The names and the lines of each guest's sections.
+/// The names and the lines of each guest's sections, without its valid scheduled jobs.
 type Sections = BTreeMap<Vmid, Vec<(String, Vec<(String, String)>)>>;
 
 /// The file as of the last write. It must be given every write, in order.
@@ -24,6 +24,9 @@ impl JobChanges {
 fn sections(content: &[u8]) -> Option<Sections> {
     let mut sections = Sections::new();
     for definition in Config::parse(content).ok()?.definitions() {
+        if definition.job.as_ref().is_ok_and(|job| job.mode == Mode::Scheduled) {
+            continue;
+        }
         sections.entry(definition.id?.vmid).or_default().push((definition.name, definition.settings));
     }
     Some(sections)
@@ -45,6 +48,7 @@ mod tests {
             (None, None),
             (Some(job(100, "b")), None),
             (Some(job(100, "b")), Some(vec![])),
+            (Some(job(100, "b") + "local: 102-0\n\ttarget a\n"), Some(vec![])),
             (Some(job(100, "b") + "local: nonsense\n"), None),
         ] {
             let found = changes.advance(content.as_deref().map(str::as_bytes));

@@ -10,7 +10,10 @@ use quorate_proto::guest::v1::Storage;
 use quorate_storage::Space;
 use tokio_util::sync::CancellationToken;
 
-use super::{gate::DEADLINE, online::location};
+use super::{
+    gate::DEADLINE,
+    online::{enclosing_share, location, share_problem},
+};
 use crate::{Error, Storages};
 
 /// How long a listing waits for the storages. A slower one is listed with the result of its previous probe.
@@ -72,10 +75,27 @@ impl Storages {
     /// The capacity that the latest probe found, or why the storage is offline. Only a new storage is probed for this.
     pub async fn last_space(&self, entry: &Entry) -> Result<Result<Space, String>, Error> {
         let gate = self.gate(entry).await?;
+        if let Err(problem) = self.check_share(entry, None).await {
+            return Ok(Err(problem));
+        }
         Ok(match gate.last_health() {
             Some(health) => health,
             None => gate.health(LISTING_TIMEOUT).await,
         })
+    }
+
+    /// Fails if a storage is within a share that is offline. Without a `limit` for a new probe, the latest one counts.
+    async fn check_share(&self, entry: &Entry, limit: Option<Duration>) -> Result<(), String> {
+        let config = self.storage_config().await.map_err(|error| chain(&error))?;
+        let Some(share) = enclosing_share(&config, entry, &self.node.name) else { return Ok(()) };
+        let health = match self.gate(share).await {
+            Ok(gate) => match gate.last_health().filter(|_| limit.is_none()) {
+                Some(health) => health,
+                None => gate.health(limit.unwrap_or(LISTING_TIMEOUT)).await,
+            },
+            Err(error) => Err(chain(&error)),
+        };
+        health.map(drop).map_err(|problem| share_problem(share, &problem))
     }
 
     /// For how long a probe has been waiting for the storage. An online one is probed again after `delay`.
@@ -95,7 +115,10 @@ impl Storages {
 
     async fn describe(&self, entry: &Entry, limit: Duration) -> Storage {
         let health = match self.gate(entry).await {
-            Ok(gate) => gate.health(limit).await,
+            Ok(gate) => match self.check_share(entry, Some(limit)).await {
+                Ok(()) => gate.health(limit).await,
+                Err(problem) => Err(problem),
+            },
             Err(Error::StorageUnusable { reason, .. }) => Err(reason),
             Err(error) => Err(chain(&error)),
         };

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::VolumeId,
-    storage::{Storage as Entry, StorageKind, restic},
+    storage::{Storage as Entry, StorageConfig, StorageKind, restic},
 };
 use quorate_storage::{Error as PluginError, Host, Location, Plugin, Space};
 
@@ -143,16 +143,30 @@ pub(super) fn location(entry: &Entry) -> Option<Location> {
     entry.capabilities().has_files.then(|| Location::of(entry).ok()).flatten()
 }
 
-/// Whether the directory of a `dir` or `restic` storage is within another storage, and that is a share.
-fn is_on_share(entry: &Entry, other: &Entry) -> bool {
-    let Some(share) = location(other).filter(|share| !share.file_systems.is_empty()) else { return false };
+/// The share within which a `dir` or `restic` storage has its directory, unless the storage names a mount itself. A node that
+/// has never seen the share mounted would write below its mount point.
+pub(super) fn enclosing_share<'a>(config: &'a StorageConfig, entry: &Entry, node: &str) -> Option<&'a Entry> {
+    if entry.settings.contains_key("is_mountpoint") {
+        return None;
+    }
     let directory = if entry.kind() == StorageKind::Restic {
-        let Ok(restic::Place::Directory(directory)) = entry.place() else { return false };
-        Some(PathBuf::from(directory))
+        let Ok(restic::Place::Directory(directory)) = entry.place() else { return None };
+        PathBuf::from(directory)
     } else {
-        location(entry).filter(|own| own.file_systems.is_empty()).map(|own| Path::new("/").join(own.path))
+        Path::new("/").join(location(entry).filter(|own| own.file_systems.is_empty())?.path)
     };
-    directory.is_some_and(|directory| directory.starts_with(Path::new("/").join(share.path)))
+    let holds_it = |share: Location| {
+        !share.file_systems.is_empty() && directory.starts_with(Path::new("/").join(share.path))
+    };
+    config.all().iter().filter(|other| location(other).is_some_and(holds_it)).max_by_key(|it| it.is_for(node))
+}
+
+/// Why a storage is offline whose [`enclosing_share`] has this problem.
+pub(super) fn share_problem(share: &Entry, problem: &str) -> String {
+    format!(
+        "its directory is within the storage '{}' ({problem}); bring that online, or name another mount with is_mountpoint",
+        share.name
+    )
 }
 
 /// All that a plugin is activated from.
@@ -252,9 +266,8 @@ impl Storages {
     pub async fn storage(&self, name: &str) -> Result<OnlineStorage, Error> {
         let config = self.storage_config().await?;
         let entry = config.get(name).ok_or_else(|| Error::StorageUnknown(name.to_owned()))?;
-        // A node that has never seen the share mounted would otherwise write below its mount point.
-        if let Some(share) = config.all().iter().find(|share| is_on_share(entry, share)) {
-            let offline = |error| unusable(entry, format!("its directory is on a share: {}", chain(&error)));
+        if let Some(share) = enclosing_share(&config, entry, &self.node.name) {
+            let offline = |error| unusable(entry, share_problem(share, &chain(&error)));
             self.activate(share.clone()).await.map_err(offline)?;
         }
         self.activate(entry.clone()).await
@@ -315,29 +328,29 @@ impl Storages {
 
 #[cfg(test)]
 mod tests {
-    use quorate_formats::storage::StorageConfig;
-
     use super::*;
 
     #[test]
     fn a_directory_depends_only_on_the_share_that_holds_it() {
-        for (inner, other, expected) in [
-            ("restic: inner\n\trepository /mnt/pve/nas/restic", "nfs: nas\n\tserver a", true),
-            ("restic: inner\n\trepository /srv", "cifs: nas\n\tpath /srv", true),
-            ("restic: inner\n\trepository /mnt/pve/nas2", "nfs: nas\n\tserver a", false),
-            ("restic: inner\n\trepository /srv/restic", "dir: nas\n\tpath /srv", false),
-            ("restic: inner\n\trepository rest:https://a/mnt/pve/nas", "nfs: nas\n\tserver a", false),
-            ("dir: inner\n\tpath /mnt/pve/nas/images", "nfs: nas\n\tserver a", true),
-            ("dir: inner\n\tpath /mnt/pve", "nfs: nas\n\tserver a", false),
-            ("nfs: inner\n\tpath /mnt/pve/nas", "nfs: nas\n\tserver a", false),
+        let nas = "nfs: nas\n\tserver a";
+        let two = "nfs: nas\n\tpath /srv\n\tnodes hp1\n\nnfs: other\n\tpath /srv\n\tnodes hp2";
+        for (inner, others, expected) in [
+            ("restic: inner\n\trepository /mnt/pve/nas/restic", nas, Some("nas")),
+            ("restic: inner\n\trepository /srv", "cifs: nas\n\tpath /srv", Some("nas")),
+            ("restic: inner\n\trepository /mnt/pve/nas2", nas, None),
+            ("restic: inner\n\trepository /srv/restic", "dir: nas\n\tpath /srv", None),
+            ("restic: inner\n\trepository rest:https://a/mnt/pve/nas", nas, None),
+            ("dir: inner\n\tpath /mnt/pve/nas/images", nas, Some("nas")),
+            ("dir: inner\n\tpath /mnt/pve/nas/images", "nfs: nas\n\tdisable 1", Some("nas")),
+            ("dir: inner\n\tpath /mnt/pve/nas/images\n\tis_mountpoint 1", nas, None),
+            ("dir: inner\n\tpath /mnt/pve", nas, None),
+            ("dir: inner\n\tpath /srv/images", two, Some("nas")),
+            ("nfs: inner\n\tpath /mnt/pve/nas", nas, None),
         ] {
-            let text = format!("{inner}\n\n{other}\n");
+            let text = format!("{inner}\n\n{others}\n");
             let config = StorageConfig::parse(text.as_bytes()).unwrap();
-            assert_eq!(
-                is_on_share(config.get("inner").unwrap(), config.get("nas").unwrap()),
-                expected,
-                "{text}"
-            );
+            let share = enclosing_share(&config, config.get("inner").unwrap(), "hp1");
+            assert_eq!(share.map(|share| share.name.as_str()), expected, "{text}");
         }
     }
 }
