@@ -34,7 +34,8 @@ def main(rounds: int) -> None:
     """Prints the time of each round, and their median."""
     playground(f"exec hp1 -- qm create 100 {SMALL} --scsi0 local:1 --start")
     playground("exec hp1 -- ha-manager add vm:100")
-    host, times = "hp1", []
+    host = "hp1"
+    times: list[float] = []
     for _ in range(rounds):
         until("the VM to be protected", partial(is_protected, host))
         # A lease is renewed periodically, so each round meets another phase of it.
