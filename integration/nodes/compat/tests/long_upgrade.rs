@@ -161,7 +161,8 @@ async fn a_running_container_moves_to_an_old_node_and_back_with_its_latest_files
     }
     let (lab, upgraded) = partly_upgraded_cluster().await;
     let (upgraded, old) = (&upgraded, lab.node(2));
-    containers::create(upgraded, "101", &["--start"]).await;
+    // The old release does not let an unprivileged container's users pass through a test node's directories.
+    containers::create(upgraded, "101", &["--unprivileged", "0", "--start"]).await;
     containers::counted(upgraded, "101", 2).await;
 
     for (source, target, files) in [(upgraded, old, "hp2\n"), (old, upgraded, "hp1\nhp2\n")] {
