@@ -118,8 +118,9 @@ impl Node {
         if self.process(quorate_node::NAME).is_none() {
             self.spawn()?;
         }
-        // The programs may be those of a release that has fewer daemons.
-        for daemon in quorate_node::DAEMONS.into_iter().filter(|daemon| self.bin_dir.join(daemon).exists()) {
+        // The upgrade tests also start release 0.1.0, which has no clusterd.
+        let is_expected = |daemon: &&str| *daemon != "clusterd" || self.bin_dir.join(daemon).exists();
+        for daemon in quorate_node::DAEMONS.into_iter().filter(is_expected) {
             let socket = self.root.socket(daemon);
             let answers = || async { UnixStream::connect(&socket).await.is_ok() };
             wait_until(daemon, START, answers).await.map_err(|_| self.no_answer(daemon))?;

@@ -189,7 +189,7 @@ mod tests {
     fn a_device_is_found_by_the_settings_of_the_source() {
         let address = |section: &str| {
             let storage = StorageConfig::parse(section.as_bytes()).unwrap().get("s").unwrap().clone();
-            let volume = "s:base-9-disk-0/vm-100-disk-0".parse().unwrap();
+            let volume = "s:base-900-disk-0/vm-100-disk-0".parse().unwrap();
             Address::of_device(&InPlace { key: "scsi0".to_owned(), volume, storage })
         };
         let rbd = |user: &str, monitors: &str, image: &str| {
